@@ -2,7 +2,7 @@
 //! Compiles the schemas with protox, so that building needs no protoc.
 
 /// Every schema, by owner.
-const SCHEMAS: [&str; 22] = [
+const SCHEMAS: [&str; 23] = [
     "istio/workload.proto",
     "istio/security.proto",
     "istio/zds.proto",
@@ -10,6 +10,7 @@ const SCHEMAS: [&str; 22] = [
     "envoy/discovery.proto",
     "envoy/auth.proto",
     "mesh/handover.proto",
+    "mesh/cluster.proto",
     "mesh/connection_logs.proto",
     "mesh/gateway.proto",
     "mesh/gateway_policy.proto",

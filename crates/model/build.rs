@@ -3,13 +3,14 @@
 
 use std::path::PathBuf;
 
-const SCHEMAS: [&str; 7] = [
+const SCHEMAS: [&str; 8] = [
     "istio/workload.proto",
     "istio/security.proto",
     "mesh/waypoint.proto",
     "mesh/gateway.proto",
     "mesh/inbound_policy.proto",
     "mesh/plugin.proto",
+    "mesh/cluster.proto",
     "mesh/connection_logs.proto",
 ];
 

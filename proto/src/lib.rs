@@ -2,6 +2,8 @@
 //! The wire contracts as Rust types: one module per protobuf package, generated
 //! from the schemas beside this crate, and no logic.
 
+pub mod json;
+
 /// Type URL of [`workload::Address`] resources.
 pub const ADDRESS_TYPE_URL: &str = "type.googleapis.com/istio.workload.Address";
 
@@ -28,6 +30,12 @@ pub const GATEWAY_SECRET_TYPE_URL: &str = "type.googleapis.com/culvert.waypoint.
 
 /// Type URL of [`waypoint::Plugin`] resources.
 pub const PLUGIN_TYPE_URL: &str = "type.googleapis.com/culvert.waypoint.Plugin";
+
+/// Type URL of [`waypoint::Clusters`] resources.
+pub const CLUSTERS_TYPE_URL: &str = "type.googleapis.com/culvert.waypoint.Clusters";
+
+/// Type URL of [`waypoint::CallerClusters`] resources.
+pub const CALLER_CLUSTERS_TYPE_URL: &str = "type.googleapis.com/culvert.waypoint.CallerClusters";
 
 /// The nonce of a request that only reports [`ads::ResourceState`]s. A control plane that does not serve the type ignores
 /// a request with a nonce.

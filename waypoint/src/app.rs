@@ -74,7 +74,9 @@ pub async fn run(mut config: Config, logs: Logs) -> anyhow::Result<()> {
         Mode::Gateway(_) => Recorder::for_gateway(metrics.clone(), workers.count()),
         Mode::EastWest { .. } => Recorder::for_east_west(metrics.clone(), workers.count()),
     };
+    let node = node(&config.local, &config.mode, config.plugins.module_source);
     let proxy = Arc::new(Proxy::new(ProxyParts {
+        node_id: node.id.clone(),
         local: config.local.clone(),
         state: Arc::clone(&state),
         certificates: certificates.clone(),
@@ -105,7 +107,6 @@ pub async fn run(mut config: Config, logs: Logs) -> anyhow::Result<()> {
     };
 
     let plane = ControlPlane::new(config.xds.clone()).context("XDS_ADDRESS")?;
-    let node = node(&config.local, &config.mode, config.plugins.module_source);
     let module_server = ModuleServer {
         plane: plane.clone(),
         node_id: node.id.clone(),
@@ -142,10 +143,11 @@ pub async fn run(mut config: Config, logs: Logs) -> anyhow::Result<()> {
     let handlers = if east_west.is_some() && gateway.is_none() {
         mesh_handlers(&state)
     } else {
-        let mut handlers = handlers(&state, gateway.as_ref());
-        // Subscribed to first, so that the plugins are known when the initial sync ends.
-        handlers.insert(0, Box::new(PluginHandler(Arc::clone(&plugins))));
-        handlers
+        // In this order, a plugin starts with its clusters, and is known when the initial sync ends.
+        let mut all = crate::xds::cluster_handlers(&state);
+        all.push(Box::new(PluginHandler(Arc::clone(&plugins))));
+        all.extend(handlers(&state, gateway.as_ref()));
+        all
     };
     let synced = bootstrap::spawn_xds_client(bootstrap::xds_client(plane, node, handlers));
     let worker = proxy.workers.assign_home();

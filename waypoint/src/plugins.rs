@@ -27,7 +27,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use http_client::url::redact;
-use l7_proxy::plugin::PluginState;
+use l7_proxy::plugin::{PluginHealth, PluginState};
 use l7_proxy::proxy::Proxy;
 use ops::metrics::Metrics;
 use ops::task;
@@ -67,7 +67,7 @@ const MAX_SERVED_RETRY_DELAY: Duration = Duration::from_secs(10);
 const FAIL_OPEN_WAIT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// The shortest time between two reports on a running plugin's VMs.
-const BACKOFF_REPORT_INTERVAL: Duration = Duration::from_secs(2);
+const HEALTH_REPORT_INTERVAL: Duration = Duration::from_secs(2);
 
 /// The plugins of this proxy.
 pub struct Plugins {
@@ -290,7 +290,7 @@ impl Plugins {
             let loaded = result.as_ref().ok().cloned();
             self.update(&name, &plugin, |entry| self.record(&name, entry, result));
             if let Some(version) = loaded {
-                return self.report_backoffs(&name, &plugin, version).await;
+                return self.report_health(&name, &plugin, version).await;
             }
             if !is_retried {
                 return;
@@ -319,18 +319,22 @@ impl Plugins {
         std::future::pending().await
     }
 
-    /// Reports a loaded version as failed while the restart of one of its VMs is delayed. Runs until it is cancelled.
-    async fn report_backoffs(&self, name: &str, plugin: &Arc<wire::Plugin>, version: Version) {
-        let mut backoff: Option<Arc<str>> = None;
+    /// Keeps the state of a loaded version current. Runs until it is cancelled.
+    async fn report_health(&self, name: &str, plugin: &Arc<wire::Plugin>, version: Version) {
+        let mut health = PluginHealth::Healthy;
         loop {
-            backoff = version.next_backoff(backoff.as_deref()).await;
+            health = version.next_health(&health).await;
             self.update(name, plugin, |entry| {
-                (entry.state, entry.reason) = match &backoff {
-                    Some(reason) => (State::Failed, reason.to_string()),
-                    None => (State::Loaded, String::new()),
+                (entry.state, entry.reason) = match &health {
+                    PluginHealth::Healthy => (State::Loaded, String::new()),
+                    PluginHealth::AsksForUnknown(names) => (
+                        State::Loaded,
+                        format!("it has asked for what this proxy does not have: {names}"),
+                    ),
+                    PluginHealth::Delayed(reason) => (State::Failed, reason.to_string()),
                 };
             });
-            tokio::time::sleep(BACKOFF_REPORT_INTERVAL).await;
+            tokio::time::sleep(HEALTH_REPORT_INTERVAL).await;
         }
     }
 

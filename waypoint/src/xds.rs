@@ -4,6 +4,7 @@
 //! A NACK names the resource and the field. A rejected service or waypoint resource fails closed, because its previous
 //! version may lack a policy. A rejected address or L4 policy keeps its previous version.
 
+mod clusters;
 mod gateway;
 pub(crate) mod node;
 mod plugins;
@@ -22,6 +23,7 @@ use proxy_core::xds_handlers::{AddressHandler, AuthorizationHandler, log_rejecti
 use tracing::warn;
 use xds::{Handler, Rejection, Resource};
 
+pub use self::clusters::cluster_handlers;
 pub use self::plugins::PluginHandler;
 use crate::gateway::Gateway;
 

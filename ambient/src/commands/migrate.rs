@@ -8,6 +8,7 @@ mod findings;
 mod ingress;
 mod inventory;
 mod linkerd;
+mod plugins;
 mod policies;
 mod settings;
 #[cfg(test)]

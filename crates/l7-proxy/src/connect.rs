@@ -10,6 +10,7 @@ use std::time::Duration;
 use hbone::wire::{Authority, ConnectRequest, Forwarded, PORT};
 use hbone::{GatewayTarget, OpenError};
 use http::HeaderMap;
+use l7_rules::attributes::TlsSession;
 use l7_rules::detect::HttpVersion;
 use l7_rules::traffic::affinity::HashInput;
 use l7_rules::traffic::circuit_breaker::BreakerResource;
@@ -57,6 +58,7 @@ pub(crate) struct UpstreamConnection {
     pub behind_gateway: Option<Arc<WorkloadLabels>>,
     /// The service that the endpoint was picked for.
     pub service: Option<Arc<Service>>,
+    pub service_port: u16,
     pub guard: EndpointGuard,
     /// Counts the connection toward its destination's circuit breaker limit.
     pub permit: BreakerPermit,
@@ -64,11 +66,22 @@ pub(crate) struct UpstreamConnection {
 
 /// Connects to an endpoint of the destination. After a connect failure, when no data was sent yet, tries another.
 /// `target` applies to destinations whose endpoint the client chooses.
-pub(crate) async fn connect(
+pub(crate) fn connect(
     proxy: &Proxy,
     downstream: &DownstreamPeer,
     destination: &Destination,
     target: ClientTarget<'_>,
+) -> impl Future<Output = Result<UpstreamConnection, Failure>> {
+    connect_for(proxy, downstream, destination, target, None)
+}
+
+/// Like [`connect`]. TLS origination negotiates `version`.
+pub(crate) async fn connect_for(
+    proxy: &Proxy,
+    downstream: &DownstreamPeer,
+    destination: &Destination,
+    target: ClientTarget<'_>,
+    version: Option<HttpVersion>,
 ) -> Result<UpstreamConnection, Failure> {
     let policy = destination.policy();
     let dest_state = proxy.endpoints.destination_state(destination);
@@ -106,7 +119,7 @@ pub(crate) async fn connect(
         let attempt = async {
             let resolved = resolve(proxy, downstream, destination, picked).await?;
             check_request_rules(proxy, downstream, &resolved)?;
-            let options = (&policy.connections, None);
+            let options = (&policy.connections, version);
             let connecting = connect_endpoint(proxy, downstream, destination, options, &resolved);
             let connected = match domain {
                 None => connecting.await,
@@ -131,6 +144,7 @@ pub(crate) async fn connect(
                     endpoint: resolved,
                     behind_gateway: connected.behind_gateway,
                     service: destination.service().cloned(),
+                    service_port: destination.port_number(),
                     guard,
                     permit,
                 });
@@ -209,6 +223,13 @@ pub(crate) async fn resolve(
     {
         let checked = caller.check_endpoint(&proxy.state.read(), service, &resolved);
         checked.map_err(Failure::Denied)?;
+    }
+
+    if destination.policy().requires_mesh_tls && resolved.transport == UpstreamTransport::Plain {
+        return Err(Failure::Unreachable {
+            workload: resolved.workload.uid.clone(),
+            reason: "its DestinationRule has the mode ISTIO_MUTUAL, and it is not in the mesh",
+        });
     }
 
     // The service's waypoint applies the traffic policy itself.
@@ -300,7 +321,9 @@ pub(crate) async fn connect_endpoint(
                 connected.stream,
                 resolved,
             ));
-            connected.stream = handshake.await?;
+            let (stream, session) = handshake.await?;
+            connected.stream = stream;
+            connected.tls = Some(Arc::new(session));
         }
         Ok(connected)
     };
@@ -338,7 +361,7 @@ async fn originate_tls(
     version: Option<HttpVersion>,
     stream: UpstreamStream,
     resolved: &ResolvedEndpoint,
-) -> Result<UpstreamStream, Failure> {
+) -> Result<(UpstreamStream, TlsSession), Failure> {
     let certificate = match tls.client_cert {
         Some(_) => Ok(None),
         None => proxy.state.read().client_certificate(),
@@ -352,8 +375,8 @@ async fn originate_tls(
     };
     let to = resolved.address;
     let handshake = proxy.tls.handshake(tls, client, version, (stream, to));
-    let stream = within(CONNECT_TIMEOUT, to, handshake).await??;
-    Ok(UpstreamStream::Tls(Box::new(stream)))
+    let (stream, session) = within(CONNECT_TIMEOUT, to, handshake).await??;
+    Ok((UpstreamStream::Tls(Box::new(stream)), session))
 }
 
 /// Whether a Service of the gateway's namespace selects one of its HTTP listeners. Those count a request's re-entries, which
@@ -490,6 +513,7 @@ async fn open_transport(
             Ok(Connected {
                 stream: UpstreamStream::Tunnel(stream),
                 behind_gateway: Some(Arc::new(labels)),
+                tls: None,
             })
         }
     }

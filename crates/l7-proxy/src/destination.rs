@@ -12,7 +12,7 @@ use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, LazyLock};
 
 use hbone::wire::Authority;
-use http::HeaderValue;
+use l7_rules::attributes::TlsSession;
 use l7_rules::gateway::{Handshake, Listener};
 use l7_rules::route;
 use l7_rules::route::Port;
@@ -59,8 +59,7 @@ pub struct ListenerClient {
     pub(crate) is_own_pod: bool,
     pub(crate) listener: Arc<Listener>,
     pub(crate) server_name: Option<Box<str>>,
-    /// `x-forwarded-client-cert`, if the client's certificate was validated.
-    pub(crate) xfcc: Option<HeaderValue>,
+    pub(crate) tls: Option<Arc<TlsSession>>,
     pub(crate) limits: HttpLimits,
 }
 

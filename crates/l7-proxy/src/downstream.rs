@@ -9,6 +9,7 @@ use std::sync::{Arc, OnceLock};
 
 use hbone::wire::{Authority, Baggage, TraceParent};
 use http::HeaderValue;
+use l7_rules::attributes;
 use ops::workers::WorkerId;
 use proxy_core::telemetry::WorkloadLabels;
 use spiffe::{LinkerdDomain, SpiffeId};
@@ -18,6 +19,7 @@ pub use self::transport::Transport;
 use crate::destination::{Destination, ListenerClient};
 use crate::endpoints::{ClientTarget, Reach};
 use crate::failure::Failure;
+use crate::labels::peer_attributes;
 use crate::policy::ConnectionAttrs;
 use crate::policy::tracker::TrackedConnection;
 use crate::proxy::Proxy;
@@ -125,6 +127,7 @@ pub(crate) struct DownstreamConnection {
     /// Computed once, because each request needs it.
     pub(crate) info: ConnectionInfo,
     client_headers: OnceLock<ClientHeaders>,
+    attributes: OnceLock<Arc<attributes::Connection>>,
     /// `None` while Linkerd support is off.
     pub(crate) linkerd_client: Option<Box<LinkerdClient>>,
     is_retired: AtomicBool,
@@ -193,6 +196,7 @@ impl DownstreamConnection {
             tracked,
             history,
             client_headers: OnceLock::new(),
+            attributes: OnceLock::new(),
             is_retired: AtomicBool::new(false),
             retired: Notify::new(),
         }
@@ -288,30 +292,63 @@ impl DownstreamConnection {
             ClientHeaders {
                 xfcc: xfcc
                     .and_then(Result::ok)
-                    .or_else(|| self.outside()?.xfcc.clone()),
+                    .or_else(|| self.outside()?.tls.as_ref()?.peer.as_ref()?.header()),
                 ip,
                 address: address.expect("broken invariant: an IP address is a valid header value"),
             }
         })
     }
-}
 
-#[cfg(feature = "wasm")]
-impl crate::plugin::runtime::Connection for DownstreamConnection {
-    fn facts(&self) -> crate::plugin::runtime::ConnectionFacts<'_> {
-        let (attrs, outside) = (self.tracked.attrs(), self.outside());
-        let (service, port) = (self.destination.service(), self.destination.port_number());
-        crate::plugin::runtime::ConnectionFacts {
-            recorder: &self.proxy.recorder,
-            info: &self.info,
+    /// Computed once for all requests.
+    pub(crate) fn attributes(&self) -> &Arc<attributes::Connection> {
+        self.attributes
+            .get_or_init(|| Arc::new(self.current_attributes()))
+    }
+
+    /// The server name of a TCP connection is known only after its first bytes.
+    pub(crate) fn current_attributes(&self) -> attributes::Connection {
+        let attrs = self.tracked.attrs();
+        attributes::Connection {
+            node: Arc::clone(&self.proxy.node),
             id: self.tracked.id(),
-            source: &self.peer.source,
+            source: self.peer.addr,
             destination: attrs.destination,
-            service: service.map(|service| (&**service, port)),
-            server_name: attrs.server_name.get().and_then(Option::as_deref),
-            local_identity: &self.proxy.local.identity,
-            listener: outside.map(|client| &*client.listener.name),
-            has_client_certificate: outside.is_some_and(|client| client.xfcc.is_some()),
+            peer: match self.outside() {
+                // The labels are those of the gateway itself.
+                Some(_) => attributes::Peer {
+                    identity: self.peer.identity.clone(),
+                    ..attributes::Peer::default()
+                },
+                None => attributes::Peer {
+                    identity: self.peer.identity.clone(),
+                    ..peer_attributes(&self.peer.source)
+                },
+            },
+            local_identity: self.proxy.local.identity.clone(),
+            server_name: attrs.server_name.get().cloned().flatten(),
+            listener: self
+                .outside()
+                .map(|client| Arc::clone(&client.listener.name)),
+            tls: self.outside().and_then(|client| client.tls.clone()),
         }
+    }
+
+    /// The route of a TCP connection to a service, as attributes show it.
+    pub(crate) fn tcp_route(
+        &self,
+        service: Option<&Arc<mesh::Service>>,
+        port: u16,
+    ) -> Arc<attributes::Route> {
+        let backend = service.map(|service| {
+            self.proxy
+                .state
+                .read()
+                .backend_attributes(service, port, None)
+        });
+        Arc::new(attributes::Route {
+            rule: None,
+            virtual_host: None,
+            backend,
+        })
     }
 }

@@ -270,7 +270,6 @@ impl Flag {
     }
 
     /// The flag's bit in Envoy's attribute `response.flags`, or 0 if Envoy has none.
-    #[cfg(feature = "wasm")]
     pub(crate) fn envoy_bit(self) -> u64 {
         1 << match self {
             Self::None | Self::Denied | Self::Identity | Self::PluginError => return 0,

@@ -4,20 +4,17 @@
 //! The client has no identity, and the gateway itself is the source in telemetry and on upstream tunnels. Only the
 //! policies in the gateway's settings apply: the L4 policies of its pod, such as strict mTLS, are for mesh clients.
 
-mod certificate;
-mod subject;
-
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
 use hbone::wire::Authority;
+use l7_rules::attributes::TlsSession;
 use l7_rules::gateway::Listener;
 use ops::workers::WorkerId;
 use proxy_core::telemetry::WorkloadLabels;
 use spiffe::SpiffeId;
 
-pub use self::certificate::ClientCertificate;
 use crate::connection;
 use crate::destination::{Destination, ListenerClient};
 use crate::downstream::{Downstream, DownstreamPeer, PropagatedMetadata, Transport};
@@ -43,8 +40,8 @@ pub struct Client {
     pub local: SocketAddr,
     pub listener: Arc<Listener>,
     pub server_name: Option<Box<str>>,
-    /// The client's certificate, only if it was validated.
-    pub certificate: Option<ClientCertificate>,
+    /// Set if the listener terminates TLS.
+    pub tls: Option<Arc<TlsSession>>,
     /// The client's identity, if the listener requires a certificate of the mesh.
     pub identity: Option<SpiffeId>,
     pub limits: HttpLimits,
@@ -105,9 +102,7 @@ impl Client {
                 is_own_pod,
                 listener: self.listener,
                 server_name: self.server_name,
-                xfcc: self
-                    .certificate
-                    .and_then(|certificate| certificate.header()),
+                tls: self.tls,
                 limits: self.limits,
             })),
         }

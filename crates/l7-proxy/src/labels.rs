@@ -74,3 +74,15 @@ impl MetricLabels {
         f(&labels.chain(extra.iter().copied()).collect::<Vec<_>>())
     }
 }
+
+/// A workload, as attributes show it.
+pub(crate) fn peer_attributes(labels: &WorkloadLabels) -> l7_rules::attributes::Peer {
+    l7_rules::attributes::Peer {
+        identity: labels.principal.clone(),
+        workload: labels.workload.clone(),
+        namespace: labels.namespace.clone(),
+        service: labels.canonical_service.clone(),
+        revision: labels.canonical_revision.clone(),
+        cluster: labels.cluster.clone(),
+    }
+}

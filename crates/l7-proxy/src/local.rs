@@ -25,6 +25,29 @@ pub struct LocalInfo {
     pub metadata: BTreeMap<String, serde_json::Value>,
 }
 
+impl LocalInfo {
+    /// The metadata of its node, as plugins and telemetry see it.
+    pub fn node_metadata(&self) -> serde_json::Value {
+        let mut metadata = serde_json::json!({
+            "NAME": self.pod,
+            "NAMESPACE": self.namespace,
+            "WORKLOAD_NAME": self.gateway,
+            "SERVICE_ACCOUNT": self.service_account,
+            "INSTANCE_IPS": self.address,
+            "NODE_NAME": self.node,
+            "CLUSTER_ID": *self.cluster_id,
+            "MESH_ID": self.identity.trust_domain().to_string(),
+            "NETWORK": *self.network,
+            "ISTIO_VERSION": self.istio_version,
+            "LABELS": { "gateway.networking.k8s.io/gateway-name": self.gateway },
+        });
+        for (name, value) in &self.metadata {
+            metadata[name] = value.clone();
+        }
+        metadata
+    }
+}
+
 /// Resource limits.
 #[derive(Debug, Clone, Copy)]
 pub struct Limits {

@@ -10,6 +10,9 @@ use std::sync::{Arc, Weak};
 use std::task::{Context, Poll};
 
 use hbone::wire::Authority;
+use l7_rules::cluster::ClusterName;
+use l7_rules::detect::HttpVersion;
+use l7_rules::traffic::tls::TlsSettings;
 use mesh::Collector;
 use ops::workers::WorkerId;
 use proto::opentelemetry::proto::common::v1::KeyValue;
@@ -22,7 +25,6 @@ use crate::connect::UpstreamConnection;
 use crate::destination::Destination;
 use crate::downstream::{DownstreamPeer, PropagatedMetadata};
 use crate::endpoints::{ClientTarget, Reach};
-use crate::failure::Failure;
 use crate::local::LocalInfo;
 use crate::proxy::Proxy;
 use crate::state::UnservedError;
@@ -41,8 +43,7 @@ pub fn run(proxy: &Arc<Proxy>, worker: WorkerId) -> impl Future<Output = ()> + u
             let (proxy, collector) = (proxy.upgrade(), Arc::clone(&collector));
             async move {
                 let proxy = proxy.ok_or_else(|| io::Error::other("the waypoint has shut down"))?;
-                let connection = Box::pin(connect(&proxy, worker, &collector)).await;
-                connection.map(CollectorStream).map_err(io::Error::other)
+                Box::pin(connect(&proxy, worker, collector)).await
             }
         })
     };
@@ -64,22 +65,37 @@ fn local_resource(local: &LocalInfo) -> Vec<KeyValue> {
     ]
 }
 
-/// Connects to a collector with the waypoint's own identity.
-async fn connect(
-    proxy: &Proxy,
-    worker: WorkerId,
-    collector: &Collector,
-) -> Result<UpstreamConnection, Failure> {
-    let Collector { hostname, port, .. } = collector;
-    let service = collector.service(&proxy.state.read().mesh).cloned();
-    let unknown = || Failure::from(UnservedError::UnknownHost(hostname.to_string()));
-    let destination = Destination::Routed {
-        service: service.ok_or_else(unknown)?,
-        port: *port,
-        policy: Arc::default(),
+/// A collector's service, with the traffic policy that a route to it would have.
+fn resolve(proxy: &Proxy, collector: &Collector) -> io::Result<Destination> {
+    let xds = proxy.state.read();
+    let unknown = || io::Error::other(UnservedError::UnknownHost(collector.hostname.to_string()));
+    let service = collector.service(&xds.mesh).ok_or_else(unknown)?;
+
+    let name = ClusterName {
+        host: &collector.hostname,
+        port: collector.port,
+        subset: "",
+    };
+    let to = xds
+        .cluster(service, name, &proxy.local.namespace)
+        .map_err(io::Error::other)?;
+    Ok(Destination::Routed {
+        service: Arc::clone(service),
+        port: to.port,
+        policy: to.policy,
         caller: None,
         consumer: None,
-    };
+    })
+}
+
+/// Connects to a collector with the waypoint's own identity.
+async fn connect(
+    proxy: &Arc<Proxy>,
+    worker: WorkerId,
+    collector: Arc<Collector>,
+) -> io::Result<CollectorStream> {
+    let Collector { hostname, port, .. } = &*collector;
+    let destination = resolve(proxy, &collector)?;
     let local = &proxy.local;
     let downstream = DownstreamPeer {
         reach: Reach::AnyCluster,
@@ -91,11 +107,31 @@ async fn connect(
         propagated: PropagatedMetadata::default(),
         source: WorkloadLabels::default(),
     };
-    connect::connect(proxy, &downstream, &destination, ClientTarget::default()).await
+    let tls = destination.policy().tls.clone();
+    let version = tls.as_ref().map(|_| HttpVersion::Http2);
+    let connection = connect::connect_for(
+        proxy,
+        &downstream,
+        &destination,
+        ClientTarget::default(),
+        version,
+    )
+    .await;
+    Ok(CollectorStream {
+        connection: connection.map_err(io::Error::other)?,
+        proxy: Arc::downgrade(proxy),
+        collector,
+        tls,
+    })
 }
 
-/// A collector connection, with the guards that must live as long as it does.
-struct CollectorStream(UpstreamConnection);
+/// A connection to a collector. It fails once the collector has other TLS settings.
+struct CollectorStream {
+    connection: UpstreamConnection,
+    proxy: Weak<Proxy>,
+    collector: Arc<Collector>,
+    tls: Option<Arc<TlsSettings>>,
+}
 
 impl AsyncRead for CollectorStream {
     fn poll_read(
@@ -103,7 +139,7 @@ impl AsyncRead for CollectorStream {
         cx: &mut Context<'_>,
         buf: &mut ReadBuf<'_>,
     ) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().0.stream).poll_read(cx, buf)
+        Pin::new(&mut self.get_mut().connection.stream).poll_read(cx, buf)
     }
 }
 
@@ -113,14 +149,21 @@ impl AsyncWrite for CollectorStream {
         cx: &mut Context<'_>,
         buf: &[u8],
     ) -> Poll<io::Result<usize>> {
-        Pin::new(&mut self.get_mut().0.stream).poll_write(cx, buf)
+        if let Some(proxy) = self.proxy.upgrade()
+            && resolve(&proxy, &self.collector)?.policy().tls != self.tls
+        {
+            return Poll::Ready(Err(io::Error::other(
+                "the collector's TLS settings have changed",
+            )));
+        }
+        Pin::new(&mut self.get_mut().connection.stream).poll_write(cx, buf)
     }
 
     fn poll_flush(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().0.stream).poll_flush(cx)
+        Pin::new(&mut self.get_mut().connection.stream).poll_flush(cx)
     }
 
     fn poll_shutdown(self: Pin<&mut Self>, cx: &mut Context<'_>) -> Poll<io::Result<()>> {
-        Pin::new(&mut self.get_mut().0.stream).poll_shutdown(cx)
+        Pin::new(&mut self.get_mut().connection.stream).poll_shutdown(cx)
     }
 }

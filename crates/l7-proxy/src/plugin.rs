@@ -35,6 +35,16 @@ pub enum PluginState {
     Running(RunningPlugin),
 }
 
+/// How a loaded plugin runs.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum PluginHealth {
+    Healthy,
+    /// The properties, foreign functions and expressions that it has asked for, and that the proxy does not have.
+    AsksForUnknown(String),
+    /// Why a worker's VM or its restart is delayed.
+    Delayed(Arc<str>),
+}
+
 impl Plugins {
     /// Publishes a plugin's state. Requests and connections that use an earlier version finish on it.
     pub fn set(&self, name: &str, state: PluginState) {

@@ -44,6 +44,8 @@ const MAX_COMPRESSION_BYTES: usize = 128 << 20;
 
 pub struct Proxy {
     pub local: LocalInfo,
+    /// The attribute `xds.node`.
+    pub(crate) node: Arc<serde_json::Value>,
     pub state: Arc<SharedState>,
     pub certificates: Certificates,
     pub recorder: Arc<Recorder>,
@@ -84,6 +86,8 @@ pub(crate) struct WorkerPools {
 /// The arguments of [`Proxy::new`].
 pub struct ProxyParts {
     pub local: LocalInfo,
+    /// The id of its xDS node.
+    pub node_id: String,
     pub state: Arc<SharedState>,
     pub certificates: Certificates,
     pub recorder: Arc<Recorder>,
@@ -112,6 +116,11 @@ impl Proxy {
             body_quota: quota(MAX_BUFFERED_BODY_BYTES),
             compression_quota: quota(MAX_COMPRESSION_BYTES),
             hostnames: DnsCache::new(&parts.local.namespace),
+            node: Arc::new(serde_json::json!({
+                "id": parts.node_id,
+                "cluster": format!("{}.{}", parts.local.gateway, parts.local.namespace),
+                "metadata": parts.local.node_metadata(),
+            })),
             local: parts.local,
             state: parts.state,
             certificates: parts.certificates,

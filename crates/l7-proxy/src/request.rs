@@ -30,6 +30,7 @@ mod reauthorize;
 mod recheck;
 mod reply;
 pub(crate) mod response_body;
+mod routing;
 mod target;
 mod upgrade;
 mod uri;
@@ -45,7 +46,7 @@ use l7_rules::authz::jwt::VerifiedJwt;
 use l7_rules::gateway::MatchedRoute;
 use l7_rules::gateway::headers::remove_untrusted;
 use l7_rules::route::session::UnixTime;
-use l7_rules::route::{DownstreamInfo, ForwardAction, Port, RouteAction, RouteRequest, Table};
+use l7_rules::route::{ForwardAction, Port, RouteAction, RouteRequest};
 use l7_rules::traffic::retry::RetryPolicy;
 use l7_rules::traffic::timeouts::Timeouts;
 use l7_rules::validate;
@@ -157,24 +158,12 @@ impl ClientRequest {
 
     /// The attributes that routes match on.
     fn route_attrs<'r>(&'r self, downstream: &'r DownstreamConnection) -> RouteRequest<'r> {
-        let Self { head, uri, jwt, .. } = self;
-        let https_port = ingress::forwarded_https_port(downstream, self);
-        RouteRequest {
-            method: &head.method,
-            scheme: https_port.map_or(downstream.scheme(), |_| "https"),
-            authority: &uri.authority,
-            port: https_port.unwrap_or(downstream.destination.port_number()),
-            path: &uri.path,
-            query: uri.query.as_deref(),
-            headers: &head.headers,
-            claims: jwt.as_ref().map(|jwt| &jwt.claims),
-            downstream: Some(DownstreamInfo {
-                remote: downstream.peer.addr,
-                local: downstream.tracked.attrs().destination,
-                identity: downstream.peer.identity.as_ref(),
-                version: head.version,
-            }),
-        }
+        routing::route_request(
+            downstream,
+            &self.head,
+            &self.uri,
+            self.jwt.as_ref().map(|jwt| &jwt.claims),
+        )
     }
 }
 
@@ -361,7 +350,8 @@ impl<'c> RequestContext<'c> {
             self.reentries = ingress::count_reentries(self.downstream, &mut head.headers)?;
         }
         if let Some(telemetry) = policies.telemetry() {
-            self.record.set_telemetry(telemetry, &head.headers);
+            self.record
+                .set_telemetry(telemetry, self.downstream.attributes(), &head.headers);
         }
         let uri = normalize_uri(&head, policies.settings.normalization)?;
         let upgrade = UpgradeRequest::parse(&mut head, &self.downstream.proxy.upgrades)?;
@@ -432,6 +422,7 @@ impl<'c> RequestContext<'c> {
         &mut self,
         request: &mut FilterRequest<'_>,
     ) -> Result<(), LocalReply> {
+        self.record.progress.get_or_insert_default();
         FILTERS_WITH_PLUGINS.on_request(self, request).await?;
         self.authorize(request)?;
         FILTERS_WITH_PLUGINS.on_authorized(self, request).await
@@ -444,15 +435,17 @@ impl<'c> RequestContext<'c> {
         matched: Option<&'p MatchedRoute>,
         request: &mut ClientRequest,
     ) -> Result<Option<RouteAction<'p>>, LocalReply> {
-        let attrs = || request.route_attrs(self.downstream);
-        let table = port.and_then(|port| port.table(self.downstream.peer.namespace()));
-        let action = match (matched, table) {
-            (Some(matched), _) => Some(matched.get().decide(&attrs(), now(), &mut rand::rng())),
-            (None, Some(Table::Http(table))) => {
-                Some(table.route(&attrs(), now(), &mut rand::rng()))
-            }
-            (None, _) => None,
-        };
+        let attrs = request.route_attrs(self.downstream);
+        let action = routing::decide(
+            self.downstream,
+            port,
+            matched,
+            &attrs,
+            self.filters.route_seed,
+        );
+        if let Some(progress) = &mut self.record.progress {
+            progress.route = routing::describe(self.downstream, action.as_ref(), attrs.authority);
+        }
         if let Some(action) = &action {
             self.extra_headers.cors = action.cors_headers(&request.head.headers).map(Box::new);
             if let Some(rule) = action.rule() {
@@ -524,7 +517,7 @@ impl<'c> RequestContext<'c> {
         let head = self.outgoing_head(head, &uri, forward.filter(|_| rewritten.is_none()))?;
         let is_empty = body.is_end_stream();
         if let Some(forward) = forward {
-            self.mirror((forward, rewritten), &head, &mut body, is_empty);
+            self.mirror((forward, rewritten), &head, &mut body, client_version);
         }
         Ok(Box::new(UpstreamRequest {
             head,

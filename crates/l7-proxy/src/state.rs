@@ -10,11 +10,14 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use foldhash::HashMap;
+use l7_rules::attributes::Backend;
+use l7_rules::cluster::{ClusterError, ClusterName, Clusters, HostClusters};
 use l7_rules::gateway::{Listeners, RouteUpdate, Routes};
 use l7_rules::route;
 use l7_rules::settings::Settings;
+use l7_rules::traffic::Subset;
 use mesh::workload::TunnelProtocol;
-use mesh::{Changes, NamespacedHostname, Store, Workload};
+use mesh::{Changes, NamespacedHostname, Service, Store, Workload};
 use parking_lot::{RwLock, RwLockReadGuard};
 use rustls::client::ResolvesClientCert;
 use tokio::sync::watch;
@@ -33,6 +36,8 @@ pub struct XdsState {
     pub rejected: HashMap<NamespacedHostname, String>,
     /// The waypoint-wide settings. Nothing is served until they arrive.
     pub settings: Option<Arc<Settings>>,
+    /// For the services that the proxy calls itself.
+    pub clusters: Clusters,
     /// Set only in an ingress gateway.
     pub listeners: Option<Arc<Listeners>>,
     /// The routes of an ingress gateway.
@@ -72,6 +77,56 @@ impl XdsState {
         certificate
             .map(Some)
             .map_err(|cause| format!("client certificate {name}: {cause}"))
+    }
+
+    /// How a route of the namespace `caller` would reach a service that the proxy calls itself.
+    ///
+    /// # Errors
+    /// If it must not be called.
+    pub(crate) fn cluster(
+        &self,
+        service: &Service,
+        name: ClusterName<'_>,
+        caller: &str,
+    ) -> Result<route::Destination, ClusterError> {
+        // A service's own waypoint also applies the rules that are not exported to it.
+        let served = self
+            .served
+            .get(&service.key())
+            .and_then(|config| config.port(name.port));
+        let has_own_tls =
+            name.subset.is_empty() && served.is_some_and(|port| port.policy.tls.is_some());
+        if !has_own_tls && let Some(found) = self.clusters.find(&service.namespace, name, caller)? {
+            return Ok(found.clone());
+        }
+
+        Ok(route::Destination {
+            namespace: Arc::clone(&service.namespace),
+            hostname: Arc::clone(&service.hostname),
+            port: name.port,
+            protocol: served.map_or(route::Protocol::Http1, |port| port.protocol),
+            policy: served
+                .map(|port| Arc::clone(&port.policy))
+                .unwrap_or_default(),
+        })
+    }
+
+    pub(crate) fn backend_attributes(
+        &self,
+        service: &Arc<Service>,
+        port: u16,
+        subset: Option<&Subset>,
+    ) -> Backend {
+        Backend {
+            service: Arc::clone(service),
+            port,
+            subset: subset.map(|subset| Arc::clone(&subset.name)),
+            is_served: self.served.contains_key(&service.key()),
+            endpoints: subset.map_or_else(
+                || self.mesh.endpoints(service).len(),
+                |subset| subset.workloads.len(),
+            ),
+        }
     }
 
     /// The configuration of a service.
@@ -162,6 +217,17 @@ impl SharedState {
         xds.settings = settings.map(Arc::new);
         drop(xds);
         self.changed.send_modify(|count| *count += 1);
+    }
+
+    /// Updates clusters by resource name. No subscriber depends on them.
+    pub fn update_clusters(&self, updated: Vec<(Arc<str>, HostClusters)>, removed: &[String]) {
+        let all = &mut self.xds.write().clusters;
+        for (name, clusters) in updated {
+            all.insert(name, clusters);
+        }
+        for name in removed {
+            all.remove(name);
+        }
     }
 
     /// Replaces the listeners of an ingress gateway and notifies the subscribers.

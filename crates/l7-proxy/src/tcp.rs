@@ -14,6 +14,7 @@ use std::time::Duration;
 
 use bytes::BytesMut;
 use hbone::{PeekedBytes, RelayEnd, RelayOutcome, Side, StopToken};
+use l7_rules::attributes::Progress;
 use l7_rules::detect::sni;
 use l7_rules::detect::sni::{ClientHelloInfo, SniParser};
 use l7_rules::route::{self, Protocol, RouteError, Table};
@@ -397,6 +398,7 @@ pub(crate) async fn relay<T: Transport>(
         endpoint,
         behind_gateway,
         service,
+        service_port,
         guard: _guard,
         permit: _permit,
     } = upstream;
@@ -406,19 +408,29 @@ pub(crate) async fn relay<T: Transport>(
         let labels = MetricLabels {
             source: peer.source.clone(),
             destination: peer_labels,
-            service: service.map(|service| service.as_ref().into()),
+            service: service.as_deref().map(Into::into),
             security,
         };
         let attrs = tracked.attrs();
         let policies = EffectivePolicies::lookup(&proxy.state.read(), attrs.service.as_ref());
+        let config = policies
+            .ok()
+            .and_then(|policies| policies.telemetry().cloned());
+        let telemetry = config.map(|config| crate::telemetry::TcpTelemetry {
+            config,
+            connection: downstream.current_attributes(),
+            progress: Progress {
+                route: Some(downstream.tcp_route(service.as_ref(), service_port)),
+                upstream: Some(endpoint.attributes(&labels.destination, 1)),
+                ..Progress::default()
+            },
+        });
         let params = TcpRecordParams {
             conn: peer.connection_info(),
             upstream: endpoint.address,
             labels,
             near,
-            telemetry: policies
-                .ok()
-                .and_then(|policies| policies.telemetry().cloned()),
+            telemetry: telemetry.map(Box::new),
         };
         let mut record = proxy.recorder.open(peer.worker, params);
         record.decision = decision;

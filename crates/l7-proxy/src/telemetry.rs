@@ -20,7 +20,7 @@ use hbone::Meter;
 use l7_rules::authz::jwt::JwtError;
 use l7_rules::authz::rbac::Decision;
 use l7_rules::plugin::OnFailure;
-use l7_rules::telemetry::{EvaluatedOverrides, MetricOverrides, Telemetry};
+use l7_rules::telemetry::{EvaluatedOverrides, MetricOverrides};
 use metrics::Counter;
 use ops::metrics::{HandleCache, Metrics};
 use ops::workers::WorkerId;
@@ -35,6 +35,7 @@ pub use self::failure_entry::FailureEntry;
 pub use self::tap::{RequestFilter, RequestTaps, TapParams};
 use crate::failure::{Failure, Flag, PluginFault};
 use crate::labels::{MetricLabels, Reporter};
+pub use crate::telemetry::access_log::TcpTelemetry;
 use crate::telemetry::records::Exporters;
 use crate::telemetry::request_record::RequestMetrics;
 
@@ -83,6 +84,10 @@ const PLUGIN_FAILED_STREAMS: (&str, &str) = (
     "Requests and connections that a plugin could not process or closed, by reason and by action: rejected or bypassed",
 );
 
+const PLUGIN_UNKNOWN: (&str, &str) = (
+    "culvert_wasm_unknown_requests_total",
+    "Requests of a plugin for a property, foreign function or expression that the proxy does not have",
+);
 const PLUGIN_REPLIES: (&str, &str) = (
     "culvert_wasm_local_replies_total",
     "Responses that a plugin sent itself, by response code class",
@@ -188,7 +193,7 @@ pub struct TcpRecordParams {
     pub upstream: SocketAddr,
     pub labels: MetricLabels,
     pub near: NearSide,
-    pub telemetry: Option<Arc<Telemetry>>,
+    pub telemetry: Option<Box<TcpTelemetry>>,
 }
 
 /// The record of an open TCP connection. Dropping it without a result closes it as drained.
@@ -198,7 +203,7 @@ pub struct TcpRecord {
     /// The endpoint's address.
     upstream: SocketAddr,
     key: TcpMetricKey,
-    telemetry: Option<Arc<Telemetry>>,
+    telemetry: Option<Box<TcpTelemetry>>,
     near: NearSide,
     meter: Arc<Meter>,
     pub(crate) decision: DecisionLog,
@@ -228,7 +233,12 @@ impl Recorder {
         for (name, help) in FAMILIES
             .into_iter()
             .chain([EXT_AUTHZ_CHECKS, JWT_REJECTIONS, RATE_LIMITED])
-            .chain([PLUGIN_FAILED_STREAMS, PLUGIN_REPLIES, PLUGIN_VM_FAILURES])
+            .chain([
+                PLUGIN_FAILED_STREAMS,
+                PLUGIN_REPLIES,
+                PLUGIN_UNKNOWN,
+                PLUGIN_VM_FAILURES,
+            ])
         {
             metrics.describe(name, help);
         }
@@ -355,6 +365,12 @@ impl Recorder {
         self.metrics
             .counter(PLUGIN_FAILED_STREAMS.0, &labels)
             .increment(1);
+    }
+
+    #[cfg(feature = "wasm")]
+    pub(crate) fn count_plugin_unknown(&self, plugin: &str, kind: &str) {
+        let labels = [("plugin", plugin), ("kind", kind)];
+        self.metrics.counter(PLUGIN_UNKNOWN.0, &labels).increment(1);
     }
 
     #[cfg(feature = "wasm")]

@@ -10,6 +10,7 @@ use std::sync::Arc;
 use std::task::{Context, Poll};
 
 use hbone::Stream;
+use l7_rules::attributes::{TlsSession, UpstreamSocket};
 use proxy_core::telemetry::WorkloadLabels;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::net::TcpStream;
@@ -29,6 +30,27 @@ pub(crate) struct Connected {
     pub stream: UpstreamStream,
     /// The peer that answered behind a network gateway.
     pub behind_gateway: Option<Arc<WorkloadLabels>>,
+    /// Set if the proxy has originated TLS.
+    pub tls: Option<Arc<TlsSession>>,
+}
+
+impl Connected {
+    /// `None` for a tunnel, of which attributes show only the identities.
+    pub(crate) fn socket(&self) -> Option<Arc<UpstreamSocket>> {
+        let transport = match &self.stream {
+            UpstreamStream::Tls(stream) => stream.get_ref().0,
+            UpstreamStream::Plain(_) => &self.stream,
+            UpstreamStream::Tunnel(_) | UpstreamStream::Linkerd(_) => return None,
+        };
+        let local_address = match transport {
+            UpstreamStream::Plain(socket) => socket.local_addr().ok(),
+            _ => None,
+        };
+        Some(Arc::new(UpstreamSocket {
+            local_address,
+            tls: self.tls.clone(),
+        }))
+    }
 }
 
 impl From<UpstreamStream> for Connected {
@@ -36,6 +58,7 @@ impl From<UpstreamStream> for Connected {
         Self {
             stream,
             behind_gateway: None,
+            tls: None,
         }
     }
 }

@@ -9,6 +9,8 @@
 //! | [`route`] | route tables, route filters, traffic splitting, session persistence |
 //! | [`gateway`] | an ingress gateway's listeners, its routes by hostname, and untrusted headers |
 //! | [`gateway_policy`] | client addresses, body limits, compression and error pages at an ingress gateway |
+//! | [`attributes`] | the values of Envoy's attributes, for plugins and telemetry |
+//! | [`cluster`] | Istio's cluster names, and how the proxy reaches a service that it calls itself |
 //! | [`plugin`] | selection of Wasm plugins |
 //! | [`rate_limit`] | token buckets |
 //! | [`traffic`] | traffic policy: retries, timeouts, circuit breaker, outlier detection, locality, TLS settings |
@@ -17,8 +19,10 @@
 //! | [`settings`] | the settings that apply to all services |
 //! | `pattern` | regular expressions with a memory budget |
 
+pub mod attributes;
 pub mod authz;
 pub mod balance;
+pub mod cluster;
 pub mod detect;
 pub mod gateway;
 pub mod gateway_policy;
@@ -26,6 +30,7 @@ mod pattern;
 pub mod plugin;
 pub mod rate_limit;
 pub mod route;
+mod rule_name;
 pub mod settings;
 pub mod telemetry;
 #[cfg(test)]

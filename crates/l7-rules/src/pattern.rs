@@ -12,7 +12,7 @@ use std::sync::Arc;
 
 use regex::bytes::{Captures, Regex, RegexBuilder};
 
-pub(crate) use self::budget::{Budget, Usage, charge_to, with_budgets, with_pool};
+pub(crate) use self::budget::{Budget, Usage, charge_to, measure, with_budgets, with_pool};
 pub(crate) use self::lease::Lease;
 pub use self::pool::RegexPool;
 

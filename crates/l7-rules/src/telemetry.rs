@@ -3,7 +3,6 @@
 //!
 //! Compiles a [`proto::waypoint::Telemetry`] and applies it to completed requests.
 
-pub mod expression;
 pub mod format;
 mod metrics;
 
@@ -14,9 +13,9 @@ use mesh::Collector;
 use proto::waypoint::{self as wire, access_log, custom_tag};
 use tracing::warn;
 
-pub use self::expression::{CapturedHeaders, Expression, TelemetryAttrs};
 pub use self::format::LogFormat;
 pub use self::metrics::{EvaluatedOverrides, MetricOverrides};
+use crate::attributes::{Expression, Headers, Stream};
 
 /// Maximum bytes of a header value that are captured for telemetry.
 const MAX_HEADER_VALUE_BYTES: usize = 1024;
@@ -142,7 +141,7 @@ impl Telemetry {
     }
 
     /// Returns the access log entries for a request or connection.
-    pub fn log_entries(&self, attrs: &TelemetryAttrs<'_>) -> Vec<LogEntry> {
+    pub fn log_entries(&self, attrs: &Stream<'_>) -> Vec<LogEntry> {
         let Some(logs) = &self.access_logs else {
             return vec![LogEntry::Builtin];
         };
@@ -250,14 +249,42 @@ fn ok_or_report<T>(
         .ok()
 }
 
+/// The headers of a message that telemetry needs, and the size of all.
+#[derive(Debug, Default)]
+pub struct CapturedHeaders {
+    values: Vec<(HeaderName, Vec<u8>)>,
+    bytes: u64,
+}
+
+impl Headers for CapturedHeaders {
+    fn pairs(&self) -> Box<dyn Iterator<Item = (&[u8], &[u8])> + '_> {
+        Box::new(
+            self.values
+                .iter()
+                .map(|(name, value)| (name.as_ref(), &**value)),
+        )
+    }
+
+    fn bytes(&self) -> u64 {
+        self.bytes
+    }
+}
+
 fn capture_headers(names: &[HeaderName], headers: &HeaderMap) -> CapturedHeaders {
-    let captured = names.iter().filter_map(|name| {
-        // The value is visible ASCII, so it can be truncated at any byte.
-        let value = headers.get(name)?.to_str().ok()?;
-        let value = value.get(..MAX_HEADER_VALUE_BYTES).unwrap_or(value);
-        Some((name.clone(), value.into()))
-    });
-    captured.collect()
+    let captured = names
+        .iter()
+        .filter(|name| headers.contains_key(*name))
+        .filter_map(|name| {
+            let value = headers.joined(name.as_str())?;
+            Some((
+                name.clone(),
+                value[..value.len().min(MAX_HEADER_VALUE_BYTES)].to_vec(),
+            ))
+        });
+    CapturedHeaders {
+        values: captured.collect(),
+        bytes: headers.bytes(),
+    }
 }
 
 #[cfg(test)]

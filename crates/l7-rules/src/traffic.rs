@@ -48,6 +48,8 @@ pub struct TrafficPolicy {
     pub tls: Option<Arc<TlsSettings>>,
     /// The header that starts each connection, before TLS.
     pub proxy_protocol: Option<ProxyProtocol>,
+    /// Whether endpoints outside the mesh are refused.
+    pub requires_mesh_tls: bool,
 }
 
 /// A version of the PROXY protocol.
@@ -131,6 +133,7 @@ impl TrafficPolicy {
                 .map(LocalityPolicy::compile)
                 .transpose()?,
             proxy_protocol,
+            requires_mesh_tls: policy.requires_mesh_tls,
             tls: tls
                 .as_ref()
                 .map(|tls| TlsSettings::compile(tls).map(Arc::new))
@@ -281,6 +284,7 @@ mod tests {
     fn configured_fields_are_compiled() {
         let configured = wire::TrafficPolicy {
             proxy_protocol: None,
+            requires_mesh_tls: false,
             load_balancer: Some(wire::LoadBalancer {
                 choice: Some(Choice::Simple(Simple::RoundRobin.into())),
                 warmup: Some(wire::Warmup {

@@ -1,10 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
-//! HTTP GET with retries.
+//! The requests to a server or registry. A GET is retried.
 
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{StatusCode, Uri};
+use http::header::CONTENT_TYPE;
+use http::{Request, StatusCode, Uri};
 use http_client::url::host_and_port;
 use http_client::{Connector, Get, Response};
 
@@ -43,6 +44,26 @@ impl Client {
             delay = delay.saturating_mul(2);
         }
         Ok(self.http.get(get).await?)
+    }
+
+    /// Follows no redirect, because the form holds a credential.
+    pub(crate) async fn post_form(
+        &self,
+        url: &Uri,
+        form: String,
+        limit: usize,
+    ) -> Result<Response, FetchError> {
+        let request = Request::post(url).header(CONTENT_TYPE, "application/x-www-form-urlencoded");
+        let request = request
+            .body(form.into())
+            .map_err(|_| invalid_response(url, "an invalid URL"))?;
+        let (head, body) = Box::pin(self.http.send(request)).await?.into_parts();
+        Ok(Response {
+            url: url.clone(),
+            status: head.status,
+            headers: head.headers,
+            body: body.collect(limit).await?,
+        })
     }
 }
 

@@ -77,11 +77,14 @@ impl Source {
                 username,
                 password,
                 token,
+                identity_token,
             } = credentials;
-            if token.is_empty() {
-                Credentials::Password { username, password }
-            } else {
+            if !token.is_empty() {
                 Credentials::Token(token)
+            } else if !identity_token.is_empty() {
+                Credentials::RefreshToken(identity_token)
+            } else {
+                Credentials::Password { username, password }
             }
         });
         Self {

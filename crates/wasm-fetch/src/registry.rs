@@ -42,6 +42,8 @@ pub enum Credentials {
     },
     /// A bearer token for the registry itself.
     Token(String),
+    /// Docker's `identitytoken`: an OAuth 2 refresh token for the token service.
+    RefreshToken(String),
 }
 
 #[derive(Deserialize)]
@@ -65,6 +67,12 @@ struct Descriptor {
 struct Platform {
     os: String,
     architecture: String,
+}
+
+struct TokenService {
+    realm: Uri,
+    /// The scope and the service, URL-encoded.
+    parameters: String,
 }
 
 #[derive(Deserialize)]
@@ -216,12 +224,30 @@ impl<'a> Pull<'a> {
             Some(Credentials::Password { username, password }) => {
                 url::basic(&format!("{username}:{password}"))
             }
-            None => None,
+            Some(Credentials::RefreshToken(_)) | None => None,
         };
-        let Some(url) = self.token_url(response)? else {
+        let Some(TokenService {
+            realm: url,
+            parameters,
+        }) = self.token_service(response)?
+        else {
             return Ok(basic);
         };
-        let answer = self.client.get(document(&url, basic.as_ref())).await;
+
+        let answer = if let Some(Credentials::RefreshToken(token)) = self.credentials {
+            let form = form_urlencoded::Serializer::for_suffix(parameters, 0)
+                .extend_pairs([
+                    ("grant_type", "refresh_token"),
+                    ("client_id", "culvert"),
+                    ("refresh_token", token),
+                ])
+                .finish();
+            self.client.post_form(&url, form, MAX_DOCUMENT_BYTES).await
+        } else {
+            let separator = if url.query().is_some() { '&' } else { '?' };
+            let url = parse(&format!("{url}{separator}{parameters}"))?;
+            self.client.get(document(&url, basic.as_ref())).await
+        };
         let body = body_of(answer.map_err(|error| oversized(error, &url))?)?;
         let tokens = serde_json::from_slice::<TokenResponse>(&body).ok();
         let token = tokens.and_then(|tokens| {
@@ -234,7 +260,7 @@ impl<'a> Pull<'a> {
     }
 
     /// Where to request a token, if the response has a bearer challenge.
-    fn token_url(&self, response: &Response) -> Result<Option<Uri>, FetchError> {
+    fn token_service(&self, response: &Response) -> Result<Option<TokenService>, FetchError> {
         let headers = response.headers.get_all(WWW_AUTHENTICATE).iter();
         let challenge = headers
             .filter_map(|header| http_auth::parse_challenges(header.to_str().ok()?).ok())
@@ -251,12 +277,11 @@ impl<'a> Pull<'a> {
         let realm = parameter("realm").unwrap_or_default();
         let realm = self.client.http.follow(&self.base, &realm)?;
         let scope = format!("repository:{}:pull", self.reference.repository);
-        let query = form_urlencoded::Serializer::new(String::new())
+        let parameters = form_urlencoded::Serializer::new(String::new())
             .append_pair("scope", &scope)
             .extend_pairs(parameter("service").map(|service| ("service", service)))
             .finish();
-        let separator = if realm.query().is_some() { '&' } else { '?' };
-        parse(&format!("{realm}{separator}{query}")).map(Some)
+        Ok(Some(TokenService { realm, parameters }))
     }
 }
 

@@ -11,7 +11,7 @@ pub(crate) fn engine(limits: &Limits) -> wasmtime::Result<Engine> {
         .epoch_interruption(true)
         .max_wasm_stack(limits.stack_bytes)
         .wasm_memory64(false)
-        .wasm_multi_memory(false)
+        .wasm_exceptions(true)
         .generate_address_map(false)
         .native_unwind_info(false);
     if cfg!(debug_assertions) {

@@ -26,7 +26,7 @@ pub enum LoadError {
     CompilerProcess(String),
     #[error("the plugin {0}")]
     Budget(#[from] BudgetExceeded),
-    #[error("the module uses proxy-wasm ABI {0}; only 0.2.0 and 0.2.1 are supported")]
+    #[error("the module uses proxy-wasm ABI {0}; only 0.1.0, 0.2.0 and 0.2.1 are supported")]
     UnsupportedAbi(String),
     #[error("the module is not a proxy-wasm plugin: it does not export {0}")]
     MissingExport(&'static str),

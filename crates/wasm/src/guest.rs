@@ -23,6 +23,34 @@ impl<P, R> Callback<P, R> {
     }
 }
 
+/// A callback for request or response headers.
+pub(crate) enum HeadersCallback {
+    WithEnd(Callback<(u32, u32, u32), u32>),
+    /// ABI 0.1.0 does not say whether the headers end the stream.
+    WithoutEnd(Callback<(u32, u32), u32>),
+}
+
+impl HeadersCallback {
+    pub(crate) fn is_exported(&self) -> bool {
+        match self {
+            Self::WithEnd(callback) => callback.is_exported(),
+            Self::WithoutEnd(callback) => callback.is_exported(),
+        }
+    }
+
+    pub(crate) fn call(
+        &self,
+        guest: &mut Guest,
+        parameters: (u32, u32, u32),
+    ) -> Result<Option<u32>, Trap> {
+        let (context, count, _) = parameters;
+        match self {
+            Self::WithEnd(callback) => guest.call(callback, context, parameters),
+            Self::WithoutEnd(callback) => guest.call(callback, context, (context, count)),
+        }
+    }
+}
+
 /// The callbacks that follow the start. The first parameter of each is a context ID.
 pub(crate) struct Callbacks {
     pub(crate) context_create: Callback<(u32, u32)>,
@@ -31,8 +59,8 @@ pub(crate) struct Callbacks {
     pub(crate) delete: Callback<u32>,
     pub(crate) tick: Callback<u32>,
     pub(crate) queue_ready: Callback<(u32, u32)>,
-    pub(crate) request_headers: Callback<(u32, u32, u32), u32>,
-    pub(crate) response_headers: Callback<(u32, u32, u32), u32>,
+    pub(crate) request_headers: HeadersCallback,
+    pub(crate) response_headers: HeadersCallback,
     pub(crate) request_trailers: Callback<(u32, u32), u32>,
     pub(crate) response_trailers: Callback<(u32, u32), u32>,
     /// By [`StreamType`](crate::StreamType).
@@ -164,6 +192,21 @@ impl Guest {
         Ok(Callback { name, function })
     }
 
+    fn find_headers(
+        &mut self,
+        instance: Instance,
+        name: &'static str,
+    ) -> Result<HeadersCallback, LoadError> {
+        if instance
+            .get_export(&mut self.store, "proxy_abi_version_0_1_0")
+            .is_some()
+            && let Ok(callback) = self.find(instance, name)
+        {
+            return Ok(HeadersCallback::WithoutEnd(callback));
+        }
+        self.find(instance, name).map(HeadersCallback::WithEnd)
+    }
+
     fn find_memory(&mut self, instance: Instance) -> Result<(), LoadError> {
         const ALLOCATE: &str = "proxy_on_memory_allocate";
         let memory = instance.get_memory(&mut self.store, "memory");
@@ -186,8 +229,8 @@ impl Guest {
             delete: self.find(instance, "proxy_on_delete")?,
             tick: self.find(instance, "proxy_on_tick")?,
             queue_ready: self.find(instance, "proxy_on_queue_ready")?,
-            request_headers: self.find(instance, "proxy_on_request_headers")?,
-            response_headers: self.find(instance, "proxy_on_response_headers")?,
+            request_headers: self.find_headers(instance, "proxy_on_request_headers")?,
+            response_headers: self.find_headers(instance, "proxy_on_response_headers")?,
             request_trailers: self.find(instance, "proxy_on_request_trailers")?,
             response_trailers: self.find(instance, "proxy_on_response_trailers")?,
             data: [

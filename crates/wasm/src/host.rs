@@ -91,6 +91,9 @@ pub trait Host: Any + Send {
     /// Stores a property of the stream. The implementation bounds their total size.
     fn set_property(&mut self, context: u32, path: &[&str], value: &[u8]) -> Result<(), Status>;
 
+    /// Runs a function that the ABI does not define. `NotFound` if there is none of that name.
+    fn foreign_function(&mut self, context: u32, call: ForeignCall<'_>) -> Result<(), Status>;
+
     /// Starts an HTTP callout, which must end with one
     /// [`Vm::on_http_call_response`](crate::Vm::on_http_call_response). `BadArgument` if the cluster is unknown.
     fn http_call(&mut self, id: u32, call: HttpCall<'_>) -> Result<(), Status>;
@@ -125,6 +128,17 @@ pub struct LocalResponse<'a> {
     pub headers: &'a [Pair<'a>],
     pub body: &'a [u8],
     pub grpc_status: Option<u32>,
+}
+
+/// A call of a foreign function.
+pub struct ForeignCall<'a> {
+    pub name: &'a [u8],
+    pub arguments: &'a [u8],
+    /// Empty, and copied to the guest after a success.
+    pub result: &'a mut Vec<u8>,
+    pub max_result_bytes: usize,
+    /// Charges bytes to the VM's memory budget until the VM ends. Returns whether they fit.
+    pub reserve: &'a mut dyn FnMut(usize) -> bool,
 }
 
 /// An HTTP request from the guest.

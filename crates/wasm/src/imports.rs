@@ -25,6 +25,7 @@ macro_rules! import {
     };
 }
 
+mod abi_0_1;
 mod callouts;
 mod headers;
 mod plugin;
@@ -37,6 +38,7 @@ const MAX_KEPT_SCRATCH_BYTES: usize = 64 << 10;
 
 pub(crate) fn linker(engine: &Engine) -> wasmtime::Result<Linker<State>> {
     let mut linker = Linker::new(engine);
+    abi_0_1::define(&mut linker)?;
     callouts::define(&mut linker)?;
     headers::define(&mut linker)?;
     plugin::define(&mut linker)?;

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A host for proxy-wasm plugins (ABI 0.2.0 and 0.2.1), on wasmtime.
+//! A host for proxy-wasm plugins (ABI 0.1.0, 0.2.0 and 0.2.1), on wasmtime.
 //!
 //! A [`Runtime`] compiles a [`Module`], and combines it with its settings into a [`Plugin`]. The proxy starts one [`Vm`]
 //! for each plugin and worker, calls it for each event, and answers the guest's calls through its [`Host`]. This crate
@@ -32,7 +32,8 @@ pub use abi::{Action, MapType, Peer, ROOT_CONTEXT, Status, StreamType};
 pub use budget::{BudgetExceeded, MemoryBudget};
 pub use error::{LoadError, Trap, TrapCause};
 pub use host::{
-    GrpcCall, GrpcEvent, Headers, Host, HttpCall, HttpCallResponse, LocalResponse, Pair, QueueWaker,
+    ForeignCall, GrpcCall, GrpcEvent, Headers, Host, HttpCall, HttpCallResponse, LocalResponse,
+    Pair, QueueWaker,
 };
 pub use limits::Limits;
 pub use runtime::{Module, Plugin, Runtime};

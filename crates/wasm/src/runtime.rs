@@ -115,7 +115,7 @@ impl Runtime {
         let versions: Vec<_> = versions.collect();
         if !versions
             .iter()
-            .any(|name| matches!(*name, "0_2_0" | "0_2_1"))
+            .any(|name| matches!(*name, "0_1_0" | "0_2_0" | "0_2_1"))
         {
             return Err(match versions.first() {
                 Some(version) => LoadError::UnsupportedAbi(detail(version).replace('_', ".")),

@@ -70,6 +70,8 @@ pub(crate) struct State {
     pub(crate) denied_growth: Option<TrapCause>,
     /// The part of the plugin's budget that the VM's memory and tables take.
     pub(crate) reservation: Reservation,
+    /// The size of all its memories, and of the heap for exceptions.
+    memory_bytes: usize,
     pub(crate) log: Log,
     pub(crate) callouts: Callouts,
     pub(crate) consumer: Arc<Consumer>,
@@ -87,6 +89,7 @@ impl State {
             cpu: CpuLimit::new(epoch, plugin.limits.start_time),
             denied_growth: None,
             reservation: plugin.code.sibling(),
+            memory_bytes: 0,
             log: Log::new(plugin.metrics.refusals(), &plugin.limits),
             callouts: Callouts::default(),
             consumer: Arc::new(Consumer(host.queue_waker())),
@@ -149,11 +152,18 @@ impl ResourceLimiter for State {
         maximum: Option<usize>,
     ) -> wasmtime::Result<bool> {
         let limit = self.plugin.limits.memory_bytes;
-        if desired > limit {
+        let total = self.memory_bytes.saturating_add(desired - current);
+        if total > limit {
             self.denied_growth = Some(TrapCause::MemoryLimit(limit));
             return Ok(false);
         }
-        Ok(maximum.is_none_or(|maximum| desired <= maximum) && self.reserve(desired - current))
+
+        let is_granted =
+            maximum.is_none_or(|maximum| desired <= maximum) && self.reserve(desired - current);
+        if is_granted {
+            self.memory_bytes = total;
+        }
+        Ok(is_granted)
     }
 
     fn table_growing(
@@ -176,7 +186,7 @@ impl ResourceLimiter for State {
     }
 
     fn memories(&self) -> usize {
-        1
+        4
     }
 }
 

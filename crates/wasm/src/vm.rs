@@ -104,9 +104,9 @@ impl<H: Host> Vm<H> {
         let (guest, callbacks) = (&mut self.guest, &self.callbacks);
         let (headers, trailers) = ((context, count as u32, end.into()), (context, count as u32));
         let result = match map {
-            MapType::RequestHeaders => guest.call(&callbacks.request_headers, context, headers),
+            MapType::RequestHeaders => callbacks.request_headers.call(guest, headers),
             MapType::RequestTrailers => guest.call(&callbacks.request_trailers, context, trailers),
-            MapType::ResponseHeaders => guest.call(&callbacks.response_headers, context, headers),
+            MapType::ResponseHeaders => callbacks.response_headers.call(guest, headers),
             MapType::ResponseTrailers => {
                 guest.call(&callbacks.response_trailers, context, trailers)
             }

@@ -3,9 +3,9 @@
 
 use std::collections::BTreeMap;
 
-use prost_types::value::Kind;
-use prost_types::{ListValue, Struct, Value};
+use prost_types::{Struct, Value};
 use proto::ads;
+use proto::json::to_value;
 use serde_json::Value as Json;
 
 /// Builds a proxy's node. The ID has Istio's format, `kind~address~pod.namespace~namespace.svc.cluster.local`. The
@@ -18,10 +18,10 @@ pub fn node<'c>(
 ) -> ads::Node {
     let mut fields: BTreeMap<String, Value> = fixed
         .into_iter()
-        .map(|(key, json)| (key.to_owned(), value(&json)))
+        .map(|(key, json)| (key.to_owned(), to_value(&json)))
         .collect();
     for (key, json) in configured {
-        fields.insert(key.clone(), value(json));
+        fields.insert(key.clone(), to_value(json));
     }
     ads::Node {
         // The suffix is literal, regardless of the cluster domain.
@@ -31,27 +31,10 @@ pub fn node<'c>(
     }
 }
 
-fn value(json: &Json) -> Value {
-    let kind = match json {
-        Json::Null => Kind::NullValue(0),
-        Json::Bool(value) => Kind::BoolValue(*value),
-        Json::Number(number) => Kind::NumberValue(number.as_f64().unwrap_or_default()),
-        Json::String(text) => Kind::StringValue(text.clone()),
-        Json::Array(items) => Kind::ListValue(ListValue {
-            values: items.iter().map(value).collect(),
-        }),
-        Json::Object(map) => {
-            let fields = map.iter().map(|(key, json)| (key.clone(), value(json)));
-            Kind::StructValue(Struct {
-                fields: fields.collect(),
-            })
-        }
-    };
-    Value { kind: Some(kind) }
-}
-
 #[cfg(test)]
 mod tests {
+    use prost_types::value::Kind;
+
     use super::*;
 
     #[test]

@@ -21,7 +21,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ),
     (
         "waypoint",
-        "linkerd-bridge l7-proxy l7-rules wasm wasm-fetch http-client proxy-core capture hbone mesh xds identity ops spiffe proto admin-api",
+        "attributes linkerd-bridge l7-proxy l7-rules wasm wasm-fetch http-client proxy-core capture hbone mesh xds identity ops spiffe proto admin-api",
     ),
     (
         "istiod-lite",
@@ -39,19 +39,19 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("ipam-core", "kinds"),
     (
         "ambient",
-        "ipam-core linkerd-inject linkerd-policy multicluster model cluster kinds http-client ops admin-api",
+        "attributes ipam-core linkerd-inject linkerd-policy multicluster model cluster kinds http-client ops admin-api",
     ),
     (
         "l7-proxy",
-        "linkerd-bridge l7-rules wasm proxy-core hbone mesh xds identity ops spiffe proto admin-api",
+        "attributes linkerd-bridge l7-rules wasm proxy-core hbone mesh xds identity ops spiffe proto admin-api",
     ),
-    ("l7-rules", "mesh identity spiffe proto"),
+    ("l7-rules", "attributes mesh identity spiffe proto"),
     (
         "proxy-core",
         "hbone mesh xds identity ops spiffe proto admin-api",
     ),
     ("multicluster", "model cluster kinds ops spiffe admin-api"),
-    ("model", "linkerd-policy kinds spiffe proto"),
+    ("model", "attributes linkerd-policy kinds spiffe proto"),
     (
         "linkerd-api",
         "linkerd-policy model ca kinds identity ops spiffe proto admin-api",
@@ -64,6 +64,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("hbone", "capture identity spiffe"),
     ("mesh", "spiffe proto admin-api"),
     ("xds", "proto"),
+    ("attributes", "proto"),
     ("identity", "spiffe proto"),
     ("wasm", "ops"),
     ("wasm-fetch", "http-client proto"),
@@ -96,6 +97,7 @@ const ALLOWED_IN_TESTS: &[(&str, &str)] = &[
 /// Crates without I/O. They depend on no runtime and open no socket.
 const PURE_CRATES: &[&str] = &[
     "admin-api",
+    "attributes",
     "ipam-core",
     "kinds",
     "l7-rules",

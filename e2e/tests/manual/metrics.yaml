@@ -110,6 +110,7 @@ sections:
     culvert_wasm_cache_bytes: [gauge, "", ""]
     culvert_wasm_failed_streams_total: [counter, plugin reason action, "`reason` is `not_loaded`, `trap`, `pause_timeout`, `buffer_limit`, `invalid_message` or `closed`."]
     culvert_wasm_local_replies_total: [counter, plugin response_code_class, ""]
+    culvert_wasm_unknown_requests_total: [counter, plugin kind, "`kind` is `property`, `function` or `expression`. The plugin's status has the names."]
     culvert_wasm_counter_total: [counter, plugin name, "`name` is the plugin's name for the metric, or `overflow` beyond 1,000 metrics."]
     culvert_wasm_gauge: [gauge, plugin name, ""]
     culvert_wasm_histogram: [histogram, plugin name, ""]

@@ -11,7 +11,7 @@ use hyper::body::{Bytes, Frame};
 use hyper::client::conn::{http1, http2};
 use hyper_util::rt::{TokioExecutor, TokioIo};
 use serde::Deserialize;
-use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
+use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 
 use crate::wasm::host::{Host, body};
@@ -28,6 +28,8 @@ pub(crate) struct Message {
     pub(crate) action: Option<String>,
     pub(crate) path: Option<String>,
     pub(crate) http2: bool,
+    /// With a client certificate. Only for HTTP/2.
+    pub(crate) tls: bool,
     pub(crate) headers: BTreeMap<String, String>,
     /// The frames of a POST's body. A single frame without trailers has a Content-Length.
     pub(crate) body: Vec<String>,
@@ -58,16 +60,26 @@ impl Message {
             let stream = TcpStream::connect(to).await?;
             match &message.tcp {
                 Some(text) => exchange_line(stream, text).await,
+                None if message.tls => {
+                    let stream = crate::wasm::tls::connector()
+                        .connect("app.example".try_into()?, stream)
+                        .await?;
+                    message.exchange_http(stream).await
+                }
                 None => message.exchange_http(stream).await,
             }
         })
     }
 
-    async fn exchange_http(&self, stream: TcpStream) -> Result<String> {
+    async fn exchange_http(
+        &self,
+        stream: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
+    ) -> Result<String> {
         let path = self.path.as_deref().unwrap_or("/");
         let method = if self.body.is_empty() { "GET" } else { "POST" };
+        let scheme = if self.tls { "https" } else { "http" };
         let mut request = match self.http2 {
-            true => Request::builder().uri(format!("http://app.example{path}")),
+            true => Request::builder().uri(format!("{scheme}://app.example{path}")),
             false => Request::builder().uri(path).header("host", "app.example"),
         };
         let action = self.action.iter().map(|action| ("x-do", action));

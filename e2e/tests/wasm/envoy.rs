@@ -11,8 +11,9 @@ use e2e::host::environment::Environment;
 use serde_json::{Value, json};
 
 use crate::wasm::client::Message;
-use crate::wasm::fixture::{HTTP1, HTTP2, TCP, fixture, port_for};
+use crate::wasm::fixture::{HTTP1, HTTP2, HTTPS, TCP, fixture, port_for};
 use crate::wasm::server::{HTTP1_PORT, HTTP2_PORT};
+use crate::wasm::{modules, tls};
 
 /// The same as the waypoint's `WASM_MAX_BUFFER_BYTES`.
 const BUFFER_LIMIT: u32 = 1 << 20;
@@ -26,6 +27,37 @@ pub(crate) struct Envoy {
 impl Envoy {
     /// Starts Envoy with the module at `path` and the rest of a WasmPlugin's `spec`.
     pub(crate) fn start(path: &str, spec: &Value) -> Result<Self> {
+        let port = if spec["type"] == "NETWORK" {
+            TCP
+        } else {
+            HTTP2
+        };
+        Self::with_config(port, |port_offset| config(path, spec, port_offset))
+    }
+
+    /// Starts Envoy as Istio would configure it for the gateway in `attributes/gateway.yaml`.
+    pub(crate) fn start_gateway(jwks: &str) -> Result<Self> {
+        let plugin = plugin(
+            &modules::build("plugin"),
+            &json!({"pluginConfig": {"name": "a"}}),
+        );
+        Self::with_config(HTTPS, |port_offset| {
+            let parts = [
+                ("$ADDRESS", loopback(port_offset + HTTPS)),
+                ("$TLS", tls::envoy_context()),
+                ("$JWKS", jwks.into()),
+                ("$PLUGIN", extension("filters.http.wasm.v3.Wasm", plugin)),
+                ("$CLUSTER", tls_cluster("")),
+            ];
+            let template = include_str!("attributes/envoy.yaml").to_owned();
+            parts.iter().fold(template, |text, (name, part)| {
+                text.replace(name, &part.to_string())
+            })
+        })
+    }
+
+    /// Waits until it listens on `port`. `config` gets the offset of its ports.
+    fn with_config<T: ToString>(port: u16, config: impl FnOnce(u16) -> T) -> Result<Self> {
         static NEXT_OFFSET: AtomicU16 = AtomicU16::new(20_000);
         let port_offset = NEXT_OFFSET.fetch_add(2, Ordering::Relaxed);
         let binary = Environment::from_process().envoy();
@@ -37,20 +69,13 @@ impl Envoy {
             "-l",
             "critical",
         ]);
-        command.args([
-            "--config-yaml",
-            &config(path, spec, port_offset).to_string(),
-        ]);
+        command.args(["--config-yaml", &config(port_offset).to_string()]);
         let process = fixture().server.run(async move { command.spawn() })?;
         let mut envoy = Self {
             process,
             port_offset,
         };
-        let address = envoy.address(if spec["type"] == "NETWORK" {
-            TCP
-        } else {
-            HTTP2
-        });
+        let address = envoy.address(port);
         eventually("Envoy listens", HANG_TIMEOUT, || {
             if envoy.process.try_wait()?.is_none() {
                 fixture()
@@ -105,14 +130,34 @@ fn cluster(port: u16, target_port: u16) -> Value {
     cluster
 }
 
-fn config(path: &str, spec: &Value, port_offset: u16) -> Value {
-    let plugin = json!({"config": {
+fn tls_cluster(subset: &str) -> Value {
+    let name = format!("outbound|443|{subset}|secure.example");
+    let server = fixture().tls_server;
+    let istio = |fields| json!({"filter_metadata": {"istio": fields}});
+    let endpoint = json!({
+        "endpoint": {"address": {"socket_address": {"address": server.ip(), "port_value": server.port()}}},
+        "metadata": istio(json!({"workload": "secure;plugins;secure;v1;Kubernetes"})),
+    });
+    json!({
+        "name": name, "connect_timeout": "60s", "http2_protocol_options": {},
+        "metadata": istio(json!({"services": [{"host": "secure.example"}]})),
+        "transport_socket": extension("transport_sockets.tls.v3.UpstreamTlsContext", json!({"common_tls_context": tls::envoy_context()})),
+        "load_assignment": {"cluster_name": name, "endpoints": [{"locality": {"region": "north", "zone": "a"}, "lb_endpoints": [endpoint]}]},
+    })
+}
+
+fn plugin(path: &str, spec: &Value) -> Value {
+    json!({"config": {
         "vm_config": {"runtime": "envoy.wasm.runtime.v8", "code": {"local": {"filename": path}}},
         "configuration": {
             "@type": "type.googleapis.com/google.protobuf.StringValue",
             "value": spec["pluginConfig"].to_string(),
         },
-    }});
+    }})
+}
+
+fn config(path: &str, spec: &Value, port_offset: u16) -> Value {
+    let plugin = plugin(path, spec);
     let listener = |port: u16, filters: Value| {
         json!({
             "address": loopback(port_offset + port),
@@ -143,7 +188,12 @@ fn config(path: &str, spec: &Value, port_offset: u16) -> Value {
     } else {
         vec![http(HTTP1), http(HTTP2)]
     };
+    let mut served = cluster(HTTP1, HTTP1_PORT);
+    served["name"] = "inbound-vip|80|http|http.plugins.svc.cluster.local".into();
     let clusters = [
+        served,
+        tls_cluster(""),
+        tls_cluster("v1"),
         cluster(HTTP1, HTTP1_PORT),
         cluster(HTTP2, HTTP2_PORT),
         cluster(TCP, TCP),

@@ -13,7 +13,7 @@ use crate::wasm::modules;
 #[derive(Deserialize)]
 #[serde(deny_unknown_fields)]
 struct Suite {
-    /// The argument of `e2e/wasm/build`.
+    /// The argument of `e2e/wasm/build`, or a file in that directory.
     module: String,
     /// A WasmPlugin's `spec`, without its URL and target.
     spec: Value,
@@ -105,6 +105,16 @@ fn an_http_plugin_behaves_as_in_envoy() -> Result<()> {
 }
 
 #[test]
+fn foreign_functions_behave_as_in_envoy() -> Result<()> {
+    through_waypoint("foreign")
+}
+
+#[test]
+fn a_plugin_of_the_first_abi_behaves_as_in_envoy() -> Result<()> {
+    through_waypoint("old-abi")
+}
+
+#[test]
 fn a_network_plugin_behaves_as_in_envoy() -> Result<()> {
     through_waypoint("network")
 }
@@ -124,7 +134,7 @@ fn coraza_behaves_as_in_envoy() -> Result<()> {
 #[test]
 #[ignore = "needs Envoy: ENVOY names its binary"]
 fn envoy_gives_the_listed_responses() {
-    let results = ["http", "network", "rust", "coraza"].map(through_envoy);
+    let results = ["http", "foreign", "old-abi", "network", "rust", "coraza"].map(through_envoy);
     let errors: Vec<_> = results
         .iter()
         .filter_map(|result| Some(format!("{:#}", result.as_ref().err()?)))

@@ -16,10 +16,10 @@ use serde_json::{Value, json};
 
 use crate::wasm::client::Message;
 use crate::wasm::host::Host;
-use crate::wasm::{modules, registry, server};
+use crate::wasm::{modules, registry, server, tls};
 
 /// Guards against a hang while a debug build compiles a module.
-const LOAD_TIMEOUT: Duration = Duration::from_secs(600);
+const LOAD_TIMEOUT: Duration = Duration::from_secs(1200);
 
 pub(crate) const WAYPOINT: Waypoint = Waypoint {
     namespace: "plugins",
@@ -33,6 +33,7 @@ const WAYPOINT_ENV: &str = r#"    env:
     - {name: WAYPOINT_WORKER_THREADS, value: "1"}
     - {name: WASM_INSECURE_REGISTRIES, value: "*"}
     - {name: WASM_ALLOWED_HOST_ENV, value: REGION}
+    - {name: WASM_COMPILE_CPU_TIME, value: 10m}
     - {name: WASM_MAX_BUFFER_BYTES, value: "1048576"}
     - {name: REGION, value: north}
     - {name: PRIVATE, value: not-for-plugins}
@@ -53,9 +54,30 @@ spec:
 ---
 ";
 
+const TLS_SERVER: &str = "
+apiVersion: networking.istio.io/v1
+kind: ServiceEntry
+metadata: {name: secure, namespace: plugins}
+spec:
+  hosts: [secure.example]
+  resolution: STATIC
+  ports: [{name: api, number: 443, targetPort: 7443, protocol: HTTP2}]
+  endpoints: [{address: ADDRESS, labels: {version: v1}, locality: north/a}]
+---
+apiVersion: networking.istio.io/v1
+kind: DestinationRule
+metadata: {name: secure, namespace: plugins}
+spec:
+  host: secure.example
+  exportTo: [.]
+  trafficPolicy: {tls: {mode: SIMPLE, insecureSkipVerify: true}}
+  subsets: [{name: v1, labels: {version: v1}}]
+";
+
 /// The port of a Service for each protocol.
 pub(crate) const HTTP1: u16 = 80;
 pub(crate) const HTTP2: u16 = 81;
+pub(crate) const HTTPS: u16 = 443;
 /// Every pod of the lab echoes on this port.
 pub(crate) const TCP: u16 = 9000;
 
@@ -65,6 +87,7 @@ pub(crate) struct Fixture {
     pub(crate) server: Host,
     _registry: Host,
     pub(crate) registry_address: String,
+    pub(crate) tls_server: SocketAddr,
     /// The URL of the Go module.
     pub(crate) module: String,
 }
@@ -87,6 +110,10 @@ pub(crate) fn fixture() -> &'static Fixture {
             ["shop/client", "plugins/server", "outside/legacy"].map(|pod| Host::enter(lab, pod));
         server::start(&server);
         registry::start(&registry);
+        tls::start_server(&registry);
+        let tls_server = lab.v4("outside/legacy", tls::PORT).unwrap();
+        lab.apply(&TLS_SERVER.replace("ADDRESS", &tls_server.ip().to_string()))
+            .unwrap();
         lab.wait_ready(&WAYPOINT.pod()).unwrap();
         lab.wait_for_ready_pods().unwrap();
         Fixture {
@@ -98,6 +125,7 @@ pub(crate) fn fixture() -> &'static Fixture {
                 .v4("outside/legacy", registry::PORT)
                 .unwrap()
                 .to_string(),
+            tls_server,
             module,
         }
     });
@@ -197,6 +225,7 @@ impl Target {
 pub(crate) fn port_for(message: &Message) -> u16 {
     match message {
         Message { tcp: Some(_), .. } => TCP,
+        Message { tls: true, .. } => HTTPS,
         Message { http2: true, .. } => HTTP2,
         _ => HTTP1,
     }

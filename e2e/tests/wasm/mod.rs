@@ -4,6 +4,7 @@
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
 mod attachment;
+mod attributes;
 mod client;
 mod envoy;
 mod exchanges;
@@ -14,3 +15,4 @@ pub(crate) mod modules;
 mod registry;
 mod server;
 mod sources;
+mod tls;

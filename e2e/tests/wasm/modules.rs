@@ -7,6 +7,17 @@ use aws_lc_rs::digest::{SHA256, digest};
 
 /// Builds a module of `e2e/wasm`, unless it is cached, and returns its path.
 pub(crate) fn build(name: &str) -> String {
+    if name.ends_with(".wat") {
+        // Next to the other modules, where the lab's containers can read it.
+        let module = wat::parse_file(format!("wasm/{name}")).unwrap();
+        let path = std::path::Path::new(&build("plugin"))
+            .with_file_name(format!("{}.wasm", &sha256(&module)[..16]));
+        if std::fs::read(&path).ok().as_ref() != Some(&module) {
+            std::fs::write(&path, module).unwrap();
+        }
+        return path.display().to_string();
+    }
+
     let mut command = Command::new(concat!(env!("CARGO_MANIFEST_DIR"), "/wasm/build"));
     let output = command.arg(name).stderr(Stdio::inherit()).output().unwrap();
     assert!(output.status.success(), "cannot build the module {name}");

@@ -28,7 +28,7 @@ pub(crate) fn is_test_header(name: &HeaderName) -> bool {
     rest.is_some_and(|rest| !ignored.iter().any(|prefix| rest.starts_with(prefix)))
 }
 
-async fn respond(request: Request<Incoming>) -> hyper::Result<Response<Body>> {
+pub(crate) async fn respond(request: Request<Incoming>) -> hyper::Result<Response<Body>> {
     let (head, received) = request.into_parts();
     let received = received.collect().await?;
     let path = head.uri.path_and_query().unwrap().as_str();

@@ -40,6 +40,7 @@ type request struct {
 	plugin           *plugin
 	id               uint32
 	action, argument string
+	recorded         []string
 }
 
 // Keeps the memory of the action "grow" reachable.
@@ -79,7 +80,7 @@ func (r *request) OnHttpRequestHeaders(count int, end bool) types.Action {
 	case "tick-reply":
 		r.plugin.afterTick(r.id, func() { deny() })
 		return types.ActionPause
-	case "call":
+	case "call", "call-without-authority":
 		return r.call(resumeRequest)
 	case "queue":
 		queue := value(proxywasm.RegisterSharedQueue("queue-" + r.name))
@@ -101,6 +102,28 @@ func (r *request) OnHttpRequestHeaders(count int, end bool) types.Action {
 		return reply(fmt.Sprint(counter.Value()-count, gauge.Value()-level))
 	case "property":
 		return reply(property(r.argument))
+	case "record":
+		r.recordProperty()
+	case "recorded":
+		data, _, _ := proxywasm.GetSharedData(r.argument)
+		must(proxywasm.SendHttpResponse(200, [][2]string{{"x-result", string(data)}}, nil, notGRPC))
+		return types.ActionPause
+	case "reroute":
+		before := property("xds.route_name")
+		must(proxywasm.ReplaceHttpRequestHeader(":path", r.argument))
+		return reply(before + " " + property("xds.route_name"))
+	case "show-cluster":
+		must(proxywasm.AddHttpRequestHeader("x-cluster", property("xds.cluster_name")))
+	case "foreign":
+		name, argument, _ := strings.Cut(r.argument, " ")
+		return reply(describe(foreign(name, value(strconv.Unquote(argument)))))
+	case "zlib":
+		return reply(describe(foreign("uncompress", value(foreign("compress", r.argument)))))
+	case "evaluate":
+		return reply(describe(evaluate(r.argument)))
+	case "set-twice":
+		must(proxywasm.SetProperty([]string{r.argument}, []byte("first")))
+		return reply(fmt.Sprint(proxywasm.SetProperty([]string{r.argument}, []byte("second")), " ", property(r.argument)))
 	case "set-property":
 		must(proxywasm.SetProperty([]string{"color"}, []byte(r.argument)))
 		return reply(property("color"))
@@ -175,6 +198,8 @@ func (r *request) OnHttpResponseHeaders(count int, end bool) types.Action {
 		return r.call(resumeResponse)
 	case "response-property":
 		must(proxywasm.AddHttpResponseHeader("x-result", property(r.argument)))
+	case "record":
+		r.recordProperty()
 	case "trap-response":
 		panic("requested")
 	}
@@ -202,6 +227,9 @@ func (r *request) OnHttpResponseTrailers(int) types.Action {
 // Posts to the cluster that the argument names, and passes a summary of the response to resume.
 func (r *request) call(resume func(string)) types.Action {
 	headers := [][2]string{{":method", "POST"}, {":path", "/callout"}, {":authority", "callout"}, {"x-from", r.name}}
+	if r.action == "call-without-authority" {
+		headers[2][1] = ""
+	}
 	_, err := proxywasm.DispatchHttpCall(r.argument, headers, []byte("question"), nil, 60_000, func(count, size, _ int) {
 		if count == 0 {
 			resume("failed")
@@ -251,11 +279,6 @@ func useSharedData(key string) string {
 	data, _, err := proxywasm.GetSharedData(key)
 	must(err)
 	return fmt.Sprint(errors.Is(missing, types.ErrorStatusNotFound), errors.Is(stale, types.ErrorStatusCasMismatch), " ", string(data))
-}
-
-func property(path string) string {
-	data, err := proxywasm.GetProperty(strings.Split(path, "."))
-	return describe(string(data), err)
 }
 
 func describe(text string, err error) string {

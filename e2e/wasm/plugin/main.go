@@ -5,7 +5,7 @@
 // Its configuration is an object of strings:
 //
 //	name  appended to the header x-plugins of each request and response
-//	mode  "network": a network plugin; "headers": only the x-plugins edit; "refuse": fails to start
+//	mode  "network": a network plugin; "headers": only the x-plugins edit; "refuse": fails to start; "declare": declares a property
 //
 // Otherwise the request header x-do selects an action: see http.go.
 package main
@@ -42,6 +42,10 @@ func (p *plugin) OnPluginStart(int) types.OnPluginStartStatus {
 		case "mode":
 			p.mode = parts[i+2]
 		}
+	}
+	if p.mode == "declare" {
+		// The property "fixed" is read-only.
+		value(foreign("declare_property", "\x0a\x05fixed\x10\x01"))
 	}
 	return p.mode != "refuse"
 }

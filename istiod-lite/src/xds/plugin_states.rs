@@ -74,12 +74,12 @@ impl ClientStates {
                     "it does not run as its Gateway's service account (see the annotation gateway.istio.io/service-account)",
                 ),
                 None | Some((State::Loading, _)) => (LoadState::Loading, ""),
-                Some((State::Loaded, _)) => (LoadState::Loaded, ""),
+                Some((State::Loaded, reason)) => (LoadState::Loaded, reason),
                 Some((State::Failed, reason)) => (LoadState::Failed, reason),
                 Some((State::Unsupported, reason)) => (LoadState::Unsupported, reason),
             };
             let detail = match state {
-                LoadState::Loaded | LoadState::Loading => String::new(),
+                LoadState::Loaded | LoadState::Loading if reason.is_empty() => String::new(),
                 _ => format!(
                     "pod {}/{}: {reason}",
                     caller.namespace,

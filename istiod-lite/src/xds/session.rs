@@ -43,7 +43,8 @@ use super::response::Response;
 const MAX_REJECTION_BYTES: usize = 8 * 1024;
 
 /// Types whose removals are sent last, if the push also changes the type that references them.
-const REFERENCES: [(ResourceType, ResourceType); 4] = [
+const REFERENCES: [(ResourceType, ResourceType); 5] = [
+    (ResourceType::CallerClusters, ResourceType::Clusters),
     (ResourceType::Authorization, ResourceType::Address),
     (ResourceType::GatewaySecret, ResourceType::Gateway),
     (ResourceType::Plugin, ResourceType::Waypoint),
@@ -364,6 +365,9 @@ impl Session {
             _ => true,
         };
         match &self.waypoint {
+            Some(waypoint) if kind == ResourceType::CallerClusters => {
+                tables.for_waypoint(kind, &model::output::xds::proxies_of(&waypoint.namespace))
+            }
             Some(waypoint) if is_allowed => tables.for_waypoint(kind, waypoint),
             _ => tables.table(kind),
         }

@@ -668,6 +668,7 @@ fn waypoint_traffic_policies() {
     let key = |from| waypoint::HashKey { from: Some(from) };
     let policy = waypoint::TrafficPolicy {
         proxy_protocol: None,
+        requires_mesh_tls: false,
         load_balancer: Some(waypoint::LoadBalancer {
             choice: Some(Choice::Hash(key(From::Cookie(cookie)))),
             warmup: Some(waypoint::Warmup {
@@ -1119,6 +1120,7 @@ fn waypoint_telemetry() {
         operation: Operation::Equal.into(),
         arguments: vec![
             expression(Kind::Operand(waypoint::Operand {
+                path: Vec::new(),
                 known: Known::AnyRequestHeader.into(),
                 key: text("h"),
             })),

@@ -178,7 +178,7 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "WASM_ALLOWED_HOST_ENV",
         "",
-        "variables of this process that any plugin may read with valueFrom: HOST, separated by commas",
+        "variables of this process that any plugin may read with valueFrom: HOST besides those of the node's metadata, separated by commas",
     ),
     variable(
         "WASM_MODULE_SOURCE",

@@ -65,7 +65,7 @@ async fn supervise(
         local,
         listener: established.listener,
         server_name: established.server_name,
-        certificate: established.certificate,
+        tls: established.tls,
         identity: mesh_client.as_ref().map(|client| client.identity.clone()),
         limits: gateway.config.http,
     };

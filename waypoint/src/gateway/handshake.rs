@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use l7_proxy::gateway::ClientCertificate;
+use l7_rules::attributes::{Certificate, TlsSession};
 use l7_rules::detect::sni::{MAX_CLIENT_HELLO_BYTES, SniParser};
 use l7_rules::gateway::{Listener, ListenerPort};
 use ops::shutdown::DrainSignal;
@@ -47,7 +47,7 @@ pub(super) struct Established {
     /// Fires when the listener no longer admits the connection.
     pub(super) removal: DrainSignal,
     pub(super) server_name: Option<Box<str>>,
-    pub(super) certificate: Option<ClientCertificate>,
+    pub(super) tls: Option<Arc<TlsSession>>,
     pub(super) mesh_client: Option<MeshClient>,
 }
 
@@ -93,7 +93,7 @@ pub(super) async fn establish(
         socket.reset_unless_shut_down();
     }
 
-    let mut certificate = None;
+    let mut tls = None;
     let mut mesh_client = None;
     let name = &listener.name;
     let no_certificate = |reason: String| Refusal::NoCertificate {
@@ -104,8 +104,7 @@ pub(super) async fn establish(
         None => ClientStream::Plain(socket),
         Some(Termination::Secrets(termination)) => {
             let stream = accept(&termination.acceptor, socket, name).await?;
-            let der = termination.client_certificate(stream.get_ref().1);
-            certificate = der.map(|der| ClientCertificate { der: der.to_vec() });
+            tls = Some(termination.session(stream.get_ref().1));
             ClientStream::Tls(stream)
         }
         Some(Termination::Mesh(termination)) => {
@@ -117,7 +116,14 @@ pub(super) async fn establish(
                 .map_err(|error| no_certificate(error.to_string()))?;
 
             let stream = accept(&acceptor, socket, name).await?;
-            let client = termination.client(stream.get_ref().1, &own);
+            let connection = stream.get_ref().1;
+            let leaf = connection.peer_certificates().and_then(<[_]>::first);
+            tls = Some(TlsSession {
+                version: connection.protocol_version(),
+                local: Some(Arc::clone(own.certified_key())),
+                peer: leaf.map(|der| Certificate { der: der.to_vec() }),
+            });
+            let client = termination.client(connection, &own);
             mesh_client = Some(client.ok_or_else(|| Refusal::Identity(Arc::clone(name)))?);
             ClientStream::Tls(stream)
         }
@@ -127,7 +133,7 @@ pub(super) async fn establish(
         listener,
         removal,
         server_name,
-        certificate,
+        tls: tls.map(Arc::new),
         mesh_client,
     }))
 }

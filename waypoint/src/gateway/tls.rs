@@ -12,6 +12,7 @@ mod revoked;
 use std::fmt;
 use std::sync::{Arc, LazyLock};
 
+use l7_rules::attributes::{Certificate, TlsSession};
 use proto::waypoint::ServerTls;
 use proto::waypoint::listener::Kind;
 use rustls::crypto::CryptoProvider;
@@ -65,6 +66,7 @@ impl Termination {
 pub(super) struct SecretTermination {
     pub(super) acceptor: TlsAcceptor,
     verifier: Option<Arc<ClientVerifier>>,
+    certificates: Vec<Arc<Secret>>,
 }
 
 impl SecretTermination {
@@ -95,7 +97,7 @@ impl SecretTermination {
             Some(verifier) => builder.with_client_cert_verifier(verifier),
             None => builder.with_no_client_auth(),
         };
-        let mut config = builder.with_cert_resolver(Arc::new(Certificates(certificates)));
+        let mut config = builder.with_cert_resolver(Arc::new(Certificates(certificates.clone())));
         config.session_storage = Arc::new(NoServerSessionStorage {});
         if verifier.is_none() {
             config.ticketer = Ticketer::new().map_err(|error| error.to_string())?;
@@ -109,11 +111,28 @@ impl SecretTermination {
         Ok(Self {
             acceptor: TlsAcceptor::from(Arc::new(config)),
             verifier,
+            certificates,
         })
     }
 
+    /// Describes a completed handshake. rustls does not say which certificate it sent, so this is the first for the SNI.
+    pub(super) fn session(&self, connection: &ServerConnection) -> TlsSession {
+        let named = connection
+            .server_name()
+            .and_then(|name| self.certificates.iter().find(|secret| secret.covers(name)));
+        TlsSession {
+            version: connection.protocol_version(),
+            local: named
+                .or(self.certificates.first())
+                .map(|secret| Arc::clone(&secret.certified)),
+            peer: self
+                .client_certificate(connection)
+                .map(|der| Certificate { der: der.to_vec() }),
+        }
+    }
+
     /// The client's certificate after a handshake, only if it is valid.
-    pub(super) fn client_certificate<'c>(
+    fn client_certificate<'c>(
         &self,
         connection: &'c ServerConnection,
     ) -> Option<&'c CertificateDer<'static>> {

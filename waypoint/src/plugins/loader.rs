@@ -6,7 +6,7 @@
 use std::sync::{Arc, OnceLock};
 
 use http_client::Connector;
-use l7_proxy::plugin::{PluginState, RunningPlugin};
+use l7_proxy::plugin::{PluginHealth, PluginState, RunningPlugin};
 use l7_proxy::proxy::Proxy;
 use ops::metrics::Metrics;
 use ops::task;
@@ -58,8 +58,8 @@ impl Version {
         PluginState::Running(self.plugin.clone())
     }
 
-    pub(super) async fn next_backoff(&self, known: Option<&str>) -> Option<Arc<str>> {
-        self.plugin.next_backoff(known).await
+    pub(super) async fn next_health(&self, known: &PluginHealth) -> PluginHealth {
+        self.plugin.next_health(known).await
     }
 
     pub(super) fn dump(&self) -> RunningDump {
@@ -147,7 +147,7 @@ impl Loader {
         })
     }
 
-    /// An allowed variable that the proxy lacks stays unset, as in Envoy.
+    /// The values of the node's metadata are always allowed. An allowed variable that the proxy lacks stays unset, as in Envoy.
     fn environment(
         &self,
         variables: &[wire::PluginVariable],
@@ -157,7 +157,15 @@ impl Loader {
             let name = &variable.name;
             let value = if variable.from_host {
                 let allowed = self.config.host_variables.0.get(name).cloned();
-                allowed.ok_or_else(|| {
+                let public = || {
+                    let key = attributes::node_metadata_key(name)?;
+                    Some(
+                        self.proxy.local.node_metadata()[key]
+                            .as_str()
+                            .map(str::to_owned),
+                    )
+                };
+                allowed.or_else(public).ok_or_else(|| {
                     let reason = format!(
                         "vmConfig.env: the host variable {name:?} is not allowed by the proxy's WASM_ALLOWED_HOST_ENV"
                     );

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use l7_proxy::plugin::PluginState;
+use l7_proxy::plugin::{PluginHealth, PluginState};
 use l7_proxy::proxy::Proxy;
 use ops::metrics::Metrics;
 use proto::ads::resource_state::State;
@@ -48,7 +48,7 @@ impl Version {
         match *self {}
     }
 
-    pub(super) async fn next_backoff(&self, _: Option<&str>) -> Option<Arc<str>> {
+    pub(super) async fn next_health(&self, _: &PluginHealth) -> PluginHealth {
         match *self {}
     }
 

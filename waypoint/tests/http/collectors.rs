@@ -210,6 +210,7 @@ async fn metric_overrides_disable_metrics_and_change_labels() {
     env.serve("app", Protocol::Http1, vec![]);
     let path = Expression {
         kind: Some(Kind::Operand(Operand {
+            path: Vec::new(),
             known: Known::RequestUrlPath.into(),
             key: String::new(),
         })),
@@ -320,4 +321,22 @@ async fn trace_context_propagation_can_be_disabled() {
     });
     let response = env.get(vip, "/a").await;
     assert_eq!(response.echoed()["headers"].get("traceparent"), None);
+}
+
+#[tokio::test]
+async fn an_export_uses_the_tls_settings_of_its_service() {
+    let mut env = TestEnv::new().await;
+    let hello = crate::clusters::add_tls_service(&mut env, "otel").await;
+    let vip = env.add_service("app", &[application("one").await]);
+    env.serve("app", Protocol::Http1, vec![]);
+    env.set_telemetry(&Telemetry {
+        tracing: Some(Tracing {
+            collector: collector_ref(),
+            sampled_per_million: 1_000_000,
+            ..Tracing::default()
+        }),
+        ..Telemetry::default()
+    });
+    assert_eq!(env.get(vip, "/").await.status, 200);
+    assert_eq!(with_timeout(hello).await.unwrap(), "tls.example h2");
 }

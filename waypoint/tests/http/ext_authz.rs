@@ -416,3 +416,11 @@ async fn the_waypoint_reconnects_to_a_restarted_authorizer() {
     assert_eq!(env.send(vip, request_with("yes")).await.status, 200);
     assert_eq!(restarted.0.lock().len(), 1);
 }
+
+#[tokio::test]
+async fn a_check_uses_the_tls_settings_of_its_service() {
+    let (mut env, vip) = setup(None, Protocol::Grpc(()), |_| {}).await;
+    let hello = crate::clusters::add_tls_service(&mut env, "judge").await;
+    assert_eq!(env.get(vip, "/ask").await.status, 403);
+    assert_eq!(with_timeout(hello).await.unwrap(), "tls.example h2");
+}

@@ -139,6 +139,7 @@ impl TestEnv {
             tokio::runtime::Handle::current(),
         );
         let waypoint = Arc::new(Proxy::new(ProxyParts {
+            node_id: "waypoint~127.0.0.1~wp-1.shop~shop.svc.cluster.local".into(),
             local: LocalInfo {
                 gateway: "wp".into(),
                 pod: "wp-1".into(),

@@ -9,6 +9,7 @@ mod rules;
 mod stalled;
 
 mod clients;
+mod clusters;
 mod collectors;
 mod cross_namespace;
 mod drain;

@@ -266,13 +266,14 @@ async fn only_allowed_host_variables_load_and_no_value_is_dumped() {
     for plugin in [
         with("KEY", true),
         with("UNSET", true),
-        with("POD_NAME", false),
+        with("POD_NAME", true),
+        with("PATH", false),
     ] {
         assert_eq!(fixture.load("p", &plugin).await.state(), State::Loaded);
         assert!(!fixture.dump().to_string().contains("hush"));
     }
-    let state = fixture.load("other", &with("POD_NAME", true)).await;
-    assert_failed(&state, "\"POD_NAME\" is not allowed");
+    let state = fixture.load("other", &with("PATH", true)).await;
+    assert_failed(&state, "\"PATH\" is not allowed");
 }
 
 /// Settings with which only an event ends a fetch or the wait for readiness.

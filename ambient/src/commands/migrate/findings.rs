@@ -10,7 +10,7 @@ use model::installation::Installation;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
-use super::{envoy_filters, ingress, policies, settings};
+use super::{envoy_filters, ingress, plugins, policies, settings};
 use crate::client::ztunnels::SIDE_BY_SIDE_REVISION as REVISION;
 use crate::commands::finding::object_name;
 use crate::json::parse_leniently;
@@ -56,6 +56,7 @@ pub(super) fn collect(documents: &Documents, system_namespace: &str) -> Vec<Find
         }
     }
     findings.extend(settings::differences(&documents.objects, system_namespace));
+    findings.extend(plugins::differences(&documents.objects, system_namespace));
     let installation = Installation::new(system_namespace.to_owned(), &[REVISION.to_owned()]);
     let analysis = Analysis::new(&documents.objects, installation.clone());
     findings.extend(ingress::findings(
@@ -129,7 +130,7 @@ fn stops_working(document: &Document, system_namespace: &str) -> Option<Finding>
         }
         ("", "Secret") if label(REMOTE_CLUSTER_LABEL) == Some("true") => finding(
             "",
-            "names a remote cluster; Culvert's control plane reads one cluster",
+            "names a remote cluster, which Culvert reads only with the chart value multiCluster.enabled=true",
         ),
         ("", "ConfigMap") if document.namespace() == system_namespace => {
             let revision = document.name().strip_prefix("istio-")?;

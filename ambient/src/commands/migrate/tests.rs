@@ -525,3 +525,29 @@ spec: {{commonName: shop.example, issuerRef: {{name: acme}}}}
         );
     }
 }
+
+#[test]
+fn a_plugin_that_needs_the_operators_permission_is_named() {
+    let manifests = "
+{apiVersion: v1, kind: Namespace, metadata: {name: shop, labels: {istio.io/use-waypoint-namespace: shared}}}
+---
+apiVersion: extensions.istio.io/v1alpha1
+kind: WasmPlugin
+metadata: {name: a, namespace: shop}
+spec:
+  url: registry.tools:5000/a
+  targetRefs: [{group: '', kind: Service, name: web}]
+  vmConfig: {env: [{name: POD_NAME, valueFrom: HOST}, {name: API_KEY, valueFrom: HOST}]}
+";
+    let mut found = fields(manifests);
+    found.retain(|(effect, _)| *effect != Unsupported);
+    let expected = [
+        (StopsWorking, "spec.vmConfig.env[1]"),
+        (DecidesDifferently, "spec.targetRefs"),
+        (DecidesDifferently, "spec.url"),
+    ];
+    assert_eq!(
+        found,
+        expected.map(|(effect, field)| (effect, field.to_owned()))
+    );
+}

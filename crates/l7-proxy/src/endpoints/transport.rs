@@ -181,6 +181,23 @@ impl ResolvedEndpoint {
         }
     }
 
+    /// The attributes of an attempt that starts now.
+    pub(crate) fn attributes(
+        &self,
+        peer: &WorkloadLabels,
+        attempts: u32,
+    ) -> l7_rules::attributes::Upstream {
+        l7_rules::attributes::Upstream {
+            address: self.address,
+            peer: crate::labels::peer_attributes(peer),
+            locality: Arc::clone(&self.workload.locality),
+            attempts,
+            started_at: std::time::Instant::now(),
+            connect_time: None,
+            socket: None,
+        }
+    }
+
     /// The endpoint's telemetry labels and connection security.
     pub(crate) fn peer_labels(&self) -> (WorkloadLabels, ConnectionSecurity) {
         let labels = WorkloadLabels::from_workload(&self.workload);

@@ -16,18 +16,21 @@
 //! | `chain`, `body` | pass headers and data through the plugins, and wait while one pauses |
 //! | `exchange`, `head` | the state of a stream, and its header maps |
 //! | `callout` | HTTP and gRPC calls of a guest |
-//! | `properties` | Envoy's attributes |
+//! | `properties`, `foreign` | Envoy's attributes and foreign functions |
+//! | `status` | what is reported about a running plugin |
 
 mod body;
 mod callout;
 mod chain;
 mod cpu_share;
 mod exchange;
+mod foreign;
 mod head;
 mod host;
 mod instance;
 mod properties;
 mod running;
+mod status;
 
 use std::sync::Arc;
 
@@ -41,15 +44,16 @@ pub use self::cpu_share::CpuShare;
 pub(crate) use self::exchange::{Direction, Interrupt, PluginReply};
 pub(crate) use self::head::{Head, Pseudo};
 pub(crate) use self::properties::{Connection, ConnectionFacts, RequestFacts};
-pub use self::running::{PluginStatus, RunningPlugin};
+pub use self::running::RunningPlugin;
+pub use self::status::PluginStatus;
 use crate::body::AnyBody;
 use crate::failure::Failure;
-use crate::local::LocalInfo;
 use crate::telemetry::Recorder;
 
 /// The proxy, as far as a plugin's VMs use it.
 pub trait Environment: Send + Sync + 'static {
-    fn local(&self) -> &LocalInfo;
+    /// The attribute `xds.node`.
+    fn node(&self) -> &serde_json::Value;
 
     fn workers(&self) -> &Workers;
 

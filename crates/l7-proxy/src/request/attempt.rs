@@ -425,9 +425,7 @@ impl Forwarder<'_> {
             if remote.is_none() || !lease.reused {
                 guard.record_success();
             }
-            if let Some(peer) = lease.behind_gateway() {
-                record.record_peer(peer);
-            }
+            record.record_connection(lease.socket(), lease.behind_gateway());
             let reused = lease.reused;
             let method = request.method();
             let is_safe_to_repeat = method.is_safe() || reused && method.is_idempotent();

@@ -15,6 +15,7 @@ use hbone::wire::Authority;
 use http::{Request, Response};
 use http_body_util::BodyExt as _;
 use hyper::body::{Body, Incoming};
+use l7_rules::cluster::ClusterName;
 use l7_rules::route::Protocol;
 use l7_rules::traffic::retry::RetryPolicy;
 use l7_rules::traffic::timeouts::Timeouts;
@@ -27,18 +28,16 @@ use super::oneshot::ResponseGuard;
 use super::outgoing::OutgoingHead;
 use super::target::UpstreamTarget;
 use crate::body::{AnyBody, Error, PollFrame};
-use crate::destination::Destination;
 use crate::downstream::{DownstreamPeer, PropagatedMetadata};
 use crate::endpoints::Reach;
 use crate::failure::Failure;
-use crate::local::LocalInfo;
 use crate::plugin::{Cluster, Environment};
 use crate::proxy::Proxy;
 use crate::telemetry::Recorder;
 
 impl Environment for Proxy {
-    fn local(&self) -> &LocalInfo {
-        &self.local
+    fn node(&self) -> &serde_json::Value {
+        &self.node
     }
 
     fn workers(&self) -> &Workers {
@@ -64,14 +63,10 @@ impl Environment for Proxy {
     }
 }
 
-/// The port and host of `outbound|PORT||HOST`.
-fn parse_cluster(name: &str) -> Option<(u16, &str)> {
-    let (port, host) = name.strip_prefix("outbound|")?.split_once("||")?;
-    Some((port.parse().ok()?, host))
-}
-
 fn target(proxy: &Proxy, plugin: &str, cluster: &str) -> Result<UpstreamTarget, String> {
-    let (port, host) = parse_cluster(cluster).ok_or("it is not of the form outbound|PORT||HOST")?;
+    let name =
+        ClusterName::parse(cluster).ok_or("it is not of the form outbound|PORT|SUBSET|HOST")?;
+    let ClusterName { host, port, .. } = name;
     let xds = proxy.state.read();
     let namespace = plugin.split('/').nth(1).unwrap_or_default();
     let settings = xds.settings.as_ref();
@@ -95,25 +90,27 @@ fn target(proxy: &Proxy, plugin: &str, cluster: &str) -> Result<UpstreamTarget, 
     if service.ports.target(port).is_none() {
         return Err(format!("the service has no port {port}"));
     }
-    // Only the services that this waypoint serves have a known protocol and traffic policy.
-    let config = xds.served.get(&service.key());
-    let config = config.and_then(|config| config.port(port));
-    let policy = config.map(|port| Arc::clone(&port.policy));
-    let policy = policy.unwrap_or_default();
-    let destination = Destination::Routed {
-        service: Arc::clone(service),
-        port,
-        policy: Arc::clone(&policy),
-        caller: None,
-        consumer: None,
+
+    let caller = if is_trusted {
+        &proxy.local.namespace
+    } else {
+        namespace
     };
-    Ok(UpstreamTarget {
-        host: None,
-        dest_state: proxy.endpoints.destination_state(&destination),
-        destination,
-        protocol: config.map_or(Protocol::Http1, |port| port.protocol),
-        policy,
-    })
+    let to = xds
+        .cluster(service, name, caller)
+        .map_err(|error| error.to_string())?;
+
+    // A Service's port often keeps the name `https` when the server's TLS is off.
+    if to.protocol == Protocol::Tls && to.policy.tls.is_none() && !service.is_kubernetes() {
+        return Err(format!(
+            "port {port} expects TLS, and no DestinationRule originates it"
+        ));
+    }
+    Ok(UpstreamTarget::for_own_request(
+        &proxy.endpoints,
+        service,
+        &to,
+    ))
 }
 
 async fn send(
@@ -137,7 +134,7 @@ async fn send(
         proxy,
         peer: &peer,
         origin: Origin::Proxy,
-        target,
+        target: target.for_request(request.headers()),
         retry: &RetryPolicy::safe(),
         deadlines: Timeouts::default().start(Instant::now()),
         pin: None,
@@ -150,7 +147,7 @@ async fn send(
         path: path.unwrap_or(http::uri::PathAndQuery::from_static("/")),
         headers: head.headers,
     };
-    let version = forwarder.target.version(http::Version::HTTP_11, None);
+    let version = forwarder.target.own_version();
     let request = head.into_request(version, forwarder.target.policy.tls.as_deref());
     let (mut response, guard) = forwarder.send_once(version, request.map(|()| body)).await?;
     validate::remove_hop_by_hop(response.headers_mut());

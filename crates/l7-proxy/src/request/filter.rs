@@ -119,6 +119,8 @@ pub(super) struct FilterState {
     /// Header mutations from the authorizers that allowed the request.
     pub(super) ext_authz: Vec<HeaderMutations>,
     rate_limit: Option<RateLimitStatus>,
+    /// Fixes the random choices of routing, so that a plugin is shown the backend that the request then gets.
+    pub(super) route_seed: Option<u64>,
     /// Set once a plugin applies to the request.
     #[cfg(feature = "wasm")]
     pub(super) plugins: Option<Box<crate::plugin::runtime::Chain>>,

@@ -72,14 +72,15 @@ pub(super) fn count_reentries(
 /// The port that the client has connected to, if a trusted proxy has terminated its TLS. Redirects keep scheme and port.
 pub(super) fn forwarded_https_port(
     downstream: &DownstreamConnection,
-    request: &ClientRequest,
+    headers: &HeaderMap,
+    authority: &str,
 ) -> Option<u16> {
     downstream.outside()?;
-    let scheme = request.head.headers.get(FORWARDED_PROTO)?;
+    let scheme = headers.get(FORWARDED_PROTO)?;
     if downstream.scheme() == "https" || !scheme.as_bytes().eq_ignore_ascii_case(b"https") {
         return None;
     }
-    let (_, port) = split_host(&request.uri.authority)?;
+    let (_, port) = split_host(authority)?;
     Some(port.unwrap_or(443))
 }
 

@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::Instant;
 
+use hyper::body::Body as _;
 use l7_rules::route::{Destination, ForwardAction};
 use l7_rules::traffic::retry::RetryPolicy;
 use l7_rules::traffic::timeouts::Timeouts;
@@ -27,8 +28,9 @@ impl RequestContext<'_> {
         (forward, rewritten): (&ForwardAction<'_>, Option<&RewrittenRequest>),
         head: &OutgoingHead,
         request_body: &mut RequestBody,
-        is_empty: bool,
+        client_version: http::Version,
     ) {
+        let is_empty = request_body.is_end_stream();
         let sampled: Vec<_> = forward.mirrors(&mut rand::rng()).collect();
         for destination in sampled {
             let prepared = match rewritten {
@@ -38,7 +40,7 @@ impl RequestContext<'_> {
                     .map(|target| (head.clone(), target, self.credentials.clone())),
                 Some(rewritten) => self.cross_namespace_mirror(rewritten, destination, head),
             };
-            let Some((mut head, target, credentials)) = prepared else {
+            let Some((mut head, mut target, credentials)) = prepared else {
                 continue;
             };
             let quota = &self.downstream.proxy.mirror_quota;
@@ -53,7 +55,18 @@ impl RequestContext<'_> {
             };
             self.record.propagate_to_mirror(&mut head.headers);
             let origin = Origin::Client(credentials);
-            send(self.downstream, origin, target, head, mirror_body, permit);
+            if self.downstream.outside().is_some() {
+                target.protocol = super::ingress::upstream_protocol(target.protocol, &head.headers);
+            }
+            send(
+                self.downstream,
+                origin,
+                target,
+                client_version,
+                head,
+                mirror_body,
+                permit,
+            );
         }
     }
 
@@ -92,6 +105,7 @@ fn send(
     downstream: &Arc<DownstreamConnection>,
     origin: Origin,
     target: UpstreamTarget,
+    client_version: http::Version,
     head: OutgoingHead,
     mirror_body: AnyBody,
     permit: QuotaPermit,
@@ -103,13 +117,13 @@ fn send(
             proxy: &downstream.proxy,
             peer: &downstream.peer,
             origin,
-            target,
+            target: target.for_request(&head.headers),
             retry: &RetryPolicy::safe(),
             deadlines: Timeouts::default().start(Instant::now()),
             pin: None,
             hash_key: None,
         };
-        let version = forwarder.target.version(http::Version::HTTP_11, None);
+        let version = forwarder.target.version(client_version, None);
         let request = head.into_request(version, forwarder.target.policy.tls.as_deref());
         let round_trip = async {
             let request = request.map(|()| mirror_body);

@@ -9,24 +9,28 @@ use std::sync::Arc;
 
 use futures_util::future::{Either, try_join};
 use http::header::{self, HeaderMap, HeaderValue};
+use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{Method, Response, StatusCode};
 use hyper::body::{Body, Incoming};
 use l7_rules::gateway::headers::FORWARDED_PROTO;
-use l7_rules::plugin::PluginRef;
-use l7_rules::validate;
+use l7_rules::plugin::{PluginKind, PluginRef};
+use l7_rules::validate::path::Normalization;
+use l7_rules::{attributes, validate};
 use tokio::io::{AsyncRead, AsyncWrite, split};
 
 use super::attempt::{Forwarder, PreparedRequest, UpstreamState};
 use super::filter::{FilterRequest, FilterState};
 use super::reply::LocalReply;
 use super::response_body::ResponseBody;
-use super::uri::normalize_uri;
-use super::{Forwarded, RequestContext};
+use super::uri::{NormalizedUri, normalize_uri};
+use super::{Forwarded, RequestContext, routing};
 use crate::body::{self, AnyBody};
 use crate::downstream::DownstreamConnection;
 use crate::failure::{Failure, PluginFault};
-use crate::plugin::runtime::{Chain, Direction, Head, Interrupt, Pseudo, RequestFacts};
+use crate::plugin::runtime::{
+    Chain, Connection, ConnectionFacts, Direction, Head, Interrupt, Pseudo, RequestFacts,
+};
 use crate::telemetry::request_record::RequestRecord;
 
 impl RequestContext<'_> {
@@ -46,14 +50,15 @@ impl RequestContext<'_> {
         let (downstream, record) = (self.downstream, &self.record);
         let chain = self.filters.plugins.get_or_insert_with(|| {
             let facts = RequestFacts {
-                started_at: record.started_at(),
+                started_at: std::time::SystemTime::now() - record.started_at().elapsed(),
                 version: request.head.version,
                 received: Arc::clone(record.received()),
-                backend: None,
-                summary: None,
+                route_seed: *self.filters.route_seed.insert(rand::random()),
+                summary: record.summary(),
             };
             Box::new(Chain::new(Arc::clone(downstream) as _, Some(facts)))
         });
+        chain.update_request(|request| request.summary = record.summary());
         let kept = ConnectionHeaders::of(&request.head.headers);
         let head = request_head(downstream, request);
         chain.with_head(Direction::Request, |slot| *slot = Some(head));
@@ -69,13 +74,17 @@ impl RequestContext<'_> {
             head.is_edited.then(|| {
                 kept.sanitize(&mut request.head.headers);
                 match head.is_pseudo_edited {
-                    true => retarget(head, request),
+                    true => retarget(head, request.head, request.policies.settings.normalization)
+                        .map(|uri| *request.uri = uri),
                     false => Ok(()),
                 }
             })
         });
         match edited {
-            Some(Ok(())) => self.set_client_identity(&mut request.head.headers),
+            Some(Ok(())) => {
+                self.set_client_identity(&mut request.head.headers);
+                self.record.record_edited_request(&request.head.headers);
+            }
             Some(Err(reason)) => return Err(chain.reject_edits(&reason).into()),
             None => {}
         }
@@ -155,11 +164,7 @@ async fn forward_interruptibly(
     request: &mut PreparedRequest,
     record: &mut RequestRecord,
 ) -> Result<(Response<Incoming>, UpstreamState), LocalReply> {
-    let to = &forwarder.target.destination;
-    let backend = to
-        .service()
-        .map(|service| (Arc::clone(service), to.port_number()));
-    chain.update_request(|request| request.backend = backend);
+    chain.update_request(|request| request.summary = record.summary());
     let forwarding = pin!(forwarder.run(request, record));
     chain.unless_interrupted(forwarding).await?
 }
@@ -203,12 +208,15 @@ fn request_head(downstream: &DownstreamConnection, request: &mut FilterRequest<'
 }
 
 /// Validates and normalizes the method, authority and path that plugins have set, as if the client had sent them.
-fn retarget(edited: &Head, request: &mut FilterRequest<'_>) -> Result<(), String> {
+fn retarget(
+    edited: &Head,
+    head: &mut Parts,
+    normalization: Normalization,
+) -> Result<NormalizedUri, String> {
     let pseudo = |pseudo, name| {
         let value = edited.pseudo(pseudo);
         value.ok_or_else(|| format!("missing required header: {name}"))
     };
-    let head = &mut *request.head;
     let method = Method::from_bytes(pseudo(Pseudo::Method, ":method")?.as_bytes()).ok();
     let method = method.filter(|method| method != Method::CONNECT);
     head.method = method.ok_or("the method is invalid")?;
@@ -216,9 +224,41 @@ fn retarget(edited: &Head, request: &mut FilterRequest<'_>) -> Result<(), String
     head.uri = path.map_err(|_| "the path is invalid")?.into();
     let authority = pseudo(Pseudo::Authority, ":authority")?;
     head.headers.insert(header::HOST, authority.clone());
-    let uri = normalize_uri(head, request.policies.settings.normalization);
-    *request.uri = uri.map_err(LocalReply::into_reason)?;
-    Ok(())
+    normalize_uri(head, normalization).map_err(LocalReply::into_reason)
+}
+
+impl Connection for DownstreamConnection {
+    fn facts(&self) -> ConnectionFacts<'_> {
+        ConnectionFacts {
+            recorder: &self.proxy.recorder,
+            info: &self.info,
+        }
+    }
+
+    fn attributes(&self, kind: PluginKind) -> Arc<attributes::Connection> {
+        match kind {
+            PluginKind::Http => Arc::clone(Self::attributes(self)),
+            PluginKind::Network => Arc::new(self.current_attributes()),
+        }
+    }
+
+    fn route(&self, request: Option<(&RequestFacts, &Head)>) -> Option<Arc<attributes::Route>> {
+        let Some((facts, edited)) = request else {
+            return Some(
+                self.tcp_route(self.destination.service(), self.destination.port_number()),
+            );
+        };
+
+        let (mut head, ()) = http::Request::new(()).into_parts();
+        head.version = facts.version;
+        head.headers = edited.headers.clone();
+        let normalization = self.proxy.state.read().settings.as_ref()?.normalization;
+        let uri = retarget(edited, &mut head, normalization).ok()?;
+
+        let request =
+            routing::route_request(self, &head, &uri, facts.summary.progress.claims.as_deref());
+        routing::preview(self, &request, facts.route_seed)
+    }
 }
 
 async fn filter_response(
@@ -238,7 +278,7 @@ async fn filter_response(
     };
     head.set_pseudo(Pseudo::Status, Some(status_text));
     chain.with_head(Direction::Response, |slot| *slot = Some(head));
-    chain.update_request(|request| request.summary = Some(record.summary()));
+    chain.update_request(|request| request.summary = record.summary());
     let is_end = response.body().is_end_stream() && !is_upgrade;
     chain.on_response_headers(is_end).await?;
 

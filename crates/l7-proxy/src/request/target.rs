@@ -19,7 +19,7 @@ use super::reply::LocalReply;
 use super::upgrade::UpgradeRequest;
 use super::uri::NormalizedUri;
 use crate::destination::{Caller, Destination};
-use crate::endpoints::DestinationState;
+use crate::endpoints::{DestinationState, Endpoints};
 use crate::failure::Flag;
 
 /// The destination of an upstream request, with its protocol and traffic policy.
@@ -35,6 +35,28 @@ pub(super) struct UpstreamTarget {
 }
 
 impl UpstreamTarget {
+    /// The target of a request that the proxy makes itself.
+    pub(super) fn for_own_request(
+        endpoints: &Endpoints,
+        service: &Arc<mesh::Service>,
+        to: &route::Destination,
+    ) -> Self {
+        let destination = Destination::Routed {
+            service: Arc::clone(service),
+            port: to.port,
+            policy: Arc::clone(&to.policy),
+            caller: None,
+            consumer: None,
+        };
+        Self {
+            host: None,
+            dest_state: endpoints.destination_state(&destination),
+            destination,
+            protocol: to.protocol,
+            policy: Arc::clone(&to.policy),
+        }
+    }
+
     /// Takes the host from the outgoing request, if it is needed.
     pub(super) fn for_request(mut self, headers: &http::HeaderMap) -> Self {
         let service = self.destination.service();
@@ -47,6 +69,14 @@ impl UpstreamTarget {
             self.host = authority.and_then(split_host).map(|(host, _)| host.into());
         }
         self
+    }
+
+    /// The HTTP version of a request that the proxy makes itself. A gRPC call needs HTTP/2 under any policy.
+    pub(super) fn own_version(&self) -> HttpVersion {
+        match self.protocol {
+            Protocol::Grpc => HttpVersion::Http2,
+            _ => self.version(http::Version::HTTP_11, None),
+        }
     }
 
     /// The upstream HTTP version: the declared one, or else the client's. Upgrades use HTTP/1.1, except for WebSockets

@@ -1,57 +1,38 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Access logging for TCP connections: the default line, or the logs that the Telemetry API configures.
 
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{SystemTime, UNIX_EPOCH};
 
-use l7_rules::telemetry::{EvaluatedOverrides, LogEntry, Telemetry, TelemetryAttrs};
+use l7_rules::attributes::{Connection, Progress, Stream};
+use l7_rules::telemetry::{EvaluatedOverrides, LogEntry, Telemetry};
 use ops::logging::PREFORMATTED_TARGET;
 use spiffe::SpiffeId;
 use tracing::Level;
 
-use super::{ConnectionInfo, MetricLabels, NearSide, Recorder, TcpRecord, TcpRecordParams};
+use super::{NearSide, Recorder, TcpRecord, TcpRecordParams};
 use crate::failure::{Failure, Flag};
 use crate::telemetry::records;
 use crate::telemetry::trace::Span;
 
+/// The Telemetry configuration of a TCP connection, with the attributes that it may read.
+pub struct TcpTelemetry {
+    pub(crate) config: std::sync::Arc<Telemetry>,
+    pub(crate) connection: Connection,
+    pub(crate) progress: Progress,
+}
+
 impl TcpRecordParams {
     /// The metric overrides for this connection, evaluated when it opens.
     pub(super) fn metric_overrides(&self) -> Option<EvaluatedOverrides> {
-        let overrides = self.telemetry.as_ref()?.metrics.as_ref()?;
-        let attrs = attributes(&self.conn, &self.labels);
-        let attrs = TelemetryAttrs {
-            endpoint: Some(self.upstream),
-            ..attrs
-        };
-        Some(EvaluatedOverrides::evaluate(overrides, &attrs))
-    }
-}
-
-/// The telemetry attributes of a TCP connection; the HTTP attributes are empty.
-fn attributes<'c>(conn: &'c ConnectionInfo, labels: &'c MetricLabels) -> TelemetryAttrs<'c> {
-    TelemetryAttrs {
-        started: SystemTime::now(),
-        duration: Duration::ZERO,
-        scheme: conn.scheme,
-        method: None,
-        path: None,
-        authority: None,
-        version: None,
-        request_headers: &[],
-        response_headers: &[],
-        request_id: None,
-        user_agent: None,
-        bytes_received: 0,
-        bytes_sent: 0,
-        status: None,
-        grpc_status: None,
-        flags: Flag::None.as_str(),
-        error: None,
-        source: conn.source,
-        identity: conn.principal().unwrap_or_default(),
-        connect_authority: &conn.authority,
-        endpoint: None,
-        service: labels.service_host(),
-        route: None,
+        let TcpTelemetry {
+            config,
+            connection,
+            progress,
+        } = self.telemetry.as_deref()?;
+        Some(EvaluatedOverrides::evaluate(
+            config.metrics.as_ref()?,
+            &Stream::new(connection, progress),
+        ))
     }
 }
 
@@ -60,7 +41,7 @@ impl Recorder {
     pub(crate) fn write_access_logs(
         &self,
         telemetry: &Telemetry,
-        attrs: &TelemetryAttrs<'_>,
+        attrs: &Stream<'_>,
         span: Option<&Span>,
         flag: Flag,
         default_log: impl Fn(),
@@ -96,20 +77,21 @@ impl TcpRecord {
         };
         let (received, sent) = self.bytes();
         let duration = self.opened_at.elapsed();
-        let attrs = TelemetryAttrs {
+        let attrs = Stream {
             started: SystemTime::now()
                 .checked_sub(duration)
                 .unwrap_or(UNIX_EPOCH),
-            duration,
+            duration: Some(duration),
             bytes_received: received,
             bytes_sent: sent,
             flags: flag.as_str(),
             error: error.as_deref(),
-            endpoint: Some(self.upstream),
-            ..attributes(&self.conn, &self.key.labels)
+            flag_bits: flag.envoy_bit(),
+            service: self.key.labels.service_host(),
+            ..Stream::new(&telemetry.connection, &telemetry.progress)
         };
         self.recorder
-            .write_access_logs(telemetry, &attrs, None, flag, default_log);
+            .write_access_logs(&telemetry.config, &attrs, None, flag, default_log);
     }
 
     /// Bytes received from the client, and sent to it.

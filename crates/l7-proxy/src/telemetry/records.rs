@@ -3,9 +3,8 @@
 
 use std::sync::Arc;
 
-use l7_rules::telemetry::expression::header_value;
-use l7_rules::telemetry::format::version_name;
-use l7_rules::telemetry::{LogContent, Tag, TelemetryAttrs, Tracing};
+use l7_rules::attributes::{Stream, version_name};
+use l7_rules::telemetry::{LogContent, Tag, Tracing};
 use mesh::Collector;
 use ops::export::Exporter;
 use ops::metrics::Metrics;
@@ -17,7 +16,7 @@ use crate::telemetry::trace::Span;
 
 /// The span of a request, with Istio's attributes.
 pub(crate) fn build_span(
-    attrs: &TelemetryAttrs<'_>,
+    attrs: &Stream<'_>,
     span: &Span,
     labels: &MetricLabels,
     tracing: &Tracing,
@@ -35,14 +34,19 @@ pub(crate) fn build_span(
     let mesh_tags = mesh_tags.into_iter();
     let mesh_tags = mesh_tags.filter(|(_, value)| tracing.mesh_tags && !value.is_empty());
     attributes.extend(mesh_tags.map(|(key, value)| string_attr(key, value)));
-    attributes.extend(tracing.tags.iter().map(|(name, tag)| {
-        let value = match tag {
-            Tag::Literal(value) => value,
-            Tag::Header(header, default) => {
-                header_value(attrs.request_headers, header).unwrap_or(default)
-            }
-        };
-        string_attr(name, value)
+    attributes.extend(tracing.tags.iter().map(|(name, tag)| match tag {
+        Tag::Literal(value) => string_attr(name, value),
+        Tag::Header(header, default) => {
+            let value = attrs
+                .request_headers
+                .and_then(|headers| headers.joined(header.as_str()));
+            string_attr(
+                name,
+                &value
+                    .as_deref()
+                    .map_or(default.into(), String::from_utf8_lossy),
+            )
+        }
     }));
     let is_error = attrs
         .status
@@ -56,11 +60,11 @@ pub(crate) fn build_span(
         name: attrs
             .service
             .or(attrs.authority)
-            .unwrap_or(attrs.connect_authority)
+            .unwrap_or_default()
             .to_owned(),
         kind: trace::v1::span::SpanKind::Server.into(),
         start_time_unix_nano: unix_nanos(attrs.started),
-        end_time_unix_nano: unix_nanos(attrs.started + attrs.duration),
+        end_time_unix_nano: unix_nanos(attrs.started + attrs.duration.unwrap_or_default()),
         attributes,
         status: is_error.then(|| trace::v1::Status {
             message: attrs.error.unwrap_or_default().to_owned(),
@@ -71,7 +75,7 @@ pub(crate) fn build_span(
 
 /// The access log record of a request or connection.
 pub(crate) fn build_log_record(
-    attrs: &TelemetryAttrs<'_>,
+    attrs: &Stream<'_>,
     content: LogContent,
     span: Option<&Span>,
 ) -> logs::v1::LogRecord {
@@ -87,19 +91,33 @@ pub(crate) fn build_log_record(
     }
 }
 
-fn common_attributes(attrs: &TelemetryAttrs<'_>) -> Vec<common::v1::KeyValue> {
+fn common_attributes(attrs: &Stream<'_>) -> Vec<common::v1::KeyValue> {
     let mut attributes = vec![
         string_attr("component", "proxy"),
         string_attr("response_flags", attrs.flags),
-        string_attr("peer.address", &attrs.source.ip().to_string()),
-        string_attr("source.principal", attrs.identity),
+        string_attr("peer.address", &attrs.connection.source.ip().to_string()),
+        string_attr(
+            "source.principal",
+            attrs
+                .connection
+                .peer
+                .identity
+                .as_ref()
+                .map_or("", |identity| identity.as_str()),
+        ),
         int_attr("request_size", attrs.bytes_received),
         int_attr("response_size", attrs.bytes_sent),
     ];
     let url = attrs.authority.zip(attrs.path);
-    let url = url.map(|(authority, path)| format!("{}://{authority}{path}", attrs.scheme));
+    let url = url.map(|(authority, path)| {
+        format!("{}://{authority}{path}", attrs.scheme.unwrap_or_default())
+    });
     let status = attrs.status.map(|status| status.to_string());
-    let endpoint = attrs.endpoint.map(|endpoint| endpoint.to_string());
+    let endpoint = attrs
+        .progress
+        .upstream
+        .as_ref()
+        .map(|upstream| upstream.address.to_string());
     let grpc_status = attrs.grpc_status.map(|status| status.to_string());
     let extra = [
         ("http.method", attrs.method),
@@ -109,7 +127,7 @@ fn common_attributes(attrs: &TelemetryAttrs<'_>) -> Vec<common::v1::KeyValue> {
         ("guid:x-request-id", attrs.request_id),
         ("user_agent", attrs.user_agent),
         ("upstream_cluster", attrs.service),
-        ("route", attrs.route),
+        ("route", attrs.rule),
         ("error", attrs.error),
         ("upstream_cluster.address", endpoint.as_deref()),
         ("grpc.status_code", grpc_status.as_deref()),

@@ -17,6 +17,7 @@ use std::time::{Duration, Instant};
 use bytes::Bytes;
 use http::{HeaderMap, HeaderName, StatusCode, header, request};
 use hyper::body::Frame;
+use l7_rules::attributes::{Progress, UpstreamSocket};
 use l7_rules::telemetry::{EvaluatedOverrides, MetricOverrides};
 use metrics::{Counter, Histogram};
 use ops::metrics::{HandleCache, Metrics, namespace_of};
@@ -31,7 +32,7 @@ use self::telemetry_api::RequestTelemetry;
 use crate::body::grpc_messages::{MessageCounter, RequestBodyStats};
 use crate::endpoints::{BreakerPermit, EndpointGuard, ResolvedEndpoint};
 use crate::failure::{Failure, Flag};
-use crate::labels::{ConnectionSecurity, MetricLabels, Reporter};
+use crate::labels::{ConnectionSecurity, MetricLabels, Reporter, peer_attributes};
 use crate::telemetry::{ConnectionInfo, DecisionLog, Recorder};
 
 /// Label sets whose metric handles are cached per worker.
@@ -304,6 +305,8 @@ pub(crate) struct RequestRecord {
     flag_and_reason: Option<(Flag, Box<str>)>,
     /// State for the Telemetry API; `None` unless a Telemetry resource applies.
     telemetry: Option<Box<RequestTelemetry>>,
+    /// Set if plugins or a Telemetry resource may read attributes.
+    pub(crate) progress: Option<Box<Progress>>,
     tap: Option<Box<TapCapture>>,
     #[cfg(feature = "wasm")]
     observer: Option<Box<dyn RequestObserver>>,
@@ -363,6 +366,7 @@ impl RequestRecord {
             messages: is_grpc.then(MessageCounter::default),
             flag_and_reason: None,
             telemetry: None,
+            progress: None,
             tap: None,
             #[cfg(feature = "wasm")]
             observer: None,
@@ -416,15 +420,33 @@ impl RequestRecord {
             tap.record_attempt(endpoint);
         }
         let (peer, security) = endpoint.peer_labels();
+        if let Some(progress) = &mut self.progress {
+            progress.upstream = Some(endpoint.attributes(&peer, self.attempts));
+        }
         (self.key.labels.destination, self.key.labels.security) = (peer, security);
         if let Some(service) = service {
             self.key.labels.service = Some(service);
         }
     }
 
-    /// Replaces the endpoint's labels with those of the peer that answered behind a network gateway.
-    pub(crate) fn record_peer(&mut self, peer: &WorkloadLabels) {
-        self.key.labels.destination.clone_from(peer);
+    /// Records that the attempt has a connection. A peer behind a network gateway replaces the endpoint's labels.
+    pub(crate) fn record_connection(
+        &mut self,
+        socket: Option<&Arc<UpstreamSocket>>,
+        behind_gateway: Option<&WorkloadLabels>,
+    ) {
+        if let Some(peer) = behind_gateway {
+            self.key.labels.destination.clone_from(peer);
+        }
+        if let Some(Progress {
+            upstream: Some(upstream),
+            ..
+        }) = self.progress.as_deref_mut()
+        {
+            upstream.peer = peer_attributes(&self.key.labels.destination);
+            upstream.connect_time = Some(upstream.started_at.elapsed());
+            upstream.socket = socket.cloned();
+        }
     }
 
     /// Adds the bytes relayed after a protocol upgrade.
@@ -458,10 +480,13 @@ impl RequestRecord {
             if let Some(messages) = &mut self.messages {
                 messages.feed(data);
             }
-        } else if let Some(trailers) = frame.trailers_ref()
-            && self.key.grpc
-        {
-            self.key.grpc_status = grpc_status(trailers);
+        } else if let Some(trailers) = frame.trailers_ref() {
+            if self.key.grpc {
+                self.key.grpc_status = grpc_status(trailers);
+            }
+            if let Some(progress) = &mut self.progress {
+                progress.response_trailers = Some(Box::new(trailers.clone()));
+            }
         }
     }
 
@@ -480,6 +505,10 @@ impl RequestRecord {
         };
         let received = self.received.bytes();
         let duration = self.started_at.elapsed();
+
+        // Plugins go first, because they may set values for metrics and logs.
+        #[cfg(feature = "wasm")]
+        self.notify_observer(flag, error.as_deref(), duration);
         self.key.flag = flag.as_str();
         self.key.overrides = self.metric_overrides(flag, error.as_deref(), duration);
         let handles = self.recorder.requests.handles(self.worker, &self.key);
@@ -499,8 +528,6 @@ impl RequestRecord {
             self.send_to_taps(flag, error.as_deref(), duration);
         }
         self.report(flag, error.as_deref(), duration);
-        #[cfg(feature = "wasm")]
-        self.notify_observer(flag, error.as_deref(), duration);
     }
 
     /// Writes the default access log line.

@@ -16,6 +16,7 @@ mod verifier;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use l7_rules::attributes::{Certificate, TlsSession};
 use l7_rules::detect::HttpVersion;
 use l7_rules::traffic::tls::TlsSettings;
 use rustls::client::ResolvesClientCert;
@@ -46,7 +47,7 @@ impl TlsConfigCache {
         client: TlsClient<'_>,
         version: Option<HttpVersion>,
         (stream, to): (T, SocketAddr),
-    ) -> Result<TlsStream<T>, Failure>
+    ) -> Result<(TlsStream<T>, TlsSession), Failure>
     where
         T: AsyncRead + AsyncWrite + Unpin,
     {
@@ -71,6 +72,7 @@ impl TlsConfigCache {
             let config = Arc::make_mut(&mut config);
             config.alpn_protocols = vec![protocol.to_vec()];
         }
+        let local = config.client_auth_cert_resolver.resolve(&[], &[]);
         let connector = TlsConnector::from(config);
         let tls_stream = connector.connect(settings.server.clone(), stream).await;
         let tls_stream = tls_stream.map_err(|error| failed(error.to_string()))?;
@@ -78,6 +80,14 @@ impl TlsConfigCache {
         if version == Some(HttpVersion::Http2) && negotiated != protocol {
             return Err(failed("the server did not negotiate HTTP/2".to_owned()));
         }
-        Ok(tls_stream)
+
+        let connection = tls_stream.get_ref().1;
+        let leaf = connection.peer_certificates().and_then(<[_]>::first);
+        let session = TlsSession {
+            version: connection.protocol_version(),
+            local,
+            peer: leaf.map(|der| Certificate { der: der.to_vec() }),
+        };
+        Ok((tls_stream, session))
     }
 }

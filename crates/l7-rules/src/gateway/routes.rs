@@ -343,6 +343,26 @@ impl Routes {
         Routing::NoRoute
     }
 
+    /// Istio's name for the virtual host of a request: the most specific hostname with routes, and the listener's port.
+    pub fn virtual_host(&self, port: &ListenerPort, authority: &str) -> Option<String> {
+        let host = hostname::normalize(split_host(authority)?.0);
+        let listener = port.matching(&host).next()?;
+        let key = hostname::matching_keys(&host)
+            .find(|key| self.hosts(port, listener, &host, key).next().is_some())?;
+
+        let name = if key.is_empty() {
+            &listener.hostname
+        } else {
+            key
+        };
+        let wildcard = if name.is_empty() || name.starts_with('.') {
+            "*"
+        } else {
+            ""
+        };
+        Some(format!("{wildcard}{name}:{}", listener.port))
+    }
+
     /// Selects the destination of a connection to a TLS or TCP listener.
     pub fn select(
         &self,

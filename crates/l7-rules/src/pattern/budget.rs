@@ -77,6 +77,13 @@ pub(crate) fn with_budgets<T>(build_resource: impl FnOnce() -> T) -> T {
     resource
 }
 
+/// Runs `build` with a fresh budget, and returns how much of that it has spent.
+pub(crate) fn measure<T>(build: impl FnOnce() -> T) -> (T, usize) {
+    let mut budget = Budget::default();
+    let (built, _) = budget.record("", build);
+    (built, budget.spent)
+}
+
 /// Runs `build_service`, and charges its expressions to the pool in place of those of the resource's last version.
 pub(crate) fn with_pool<T>(
     pool: &mut RegexPool,

@@ -8,9 +8,10 @@
 use proto::waypoint::path_match::Kind;
 use proto::waypoint::{Dialect, GrpcMethodMatch, HttpMatch, HttpRoute, PathMatch};
 
+use super::RuleName;
 use super::conditions::Conditions;
 use super::paths::{self, NameMatcher, PathIndex, PathMatcher, PathPattern};
-use super::rule::{self, Rule, RuleName};
+use super::rule::{self, Rule};
 use super::{LocalAction, RouteAction, RouteError, RouteRequest};
 use crate::gateway_policy::{GatewayPolicy, Policies};
 use crate::pattern;

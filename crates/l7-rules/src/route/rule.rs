@@ -4,7 +4,6 @@
 //! Session persistence takes precedence over backend weights. A backend's filters run after the rule's. If both set
 //! them, the backend's host and path rewrites win, and the rule's CORS policy wins.
 
-use std::fmt;
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -12,7 +11,7 @@ use http::uri::PathAndQuery;
 use http::{HeaderMap, HeaderValue};
 use proto::waypoint::http_backend::Target;
 use proto::waypoint::path_match::Kind;
-use proto::waypoint::{Dialect, HttpBackend, HttpRoute, HttpRule};
+use proto::waypoint::{Dialect, HttpBackend, HttpRule};
 use rand::Rng;
 
 use super::fault::{DirectResponse, Fault};
@@ -23,19 +22,9 @@ use crate::route::filters::cors::{AllowedOrigin, Cors, CorsVerdict};
 use crate::route::filters::{BoundFilters, ExternalAuth, Filters, Mirror, Redirect};
 use crate::route::session::{Session, SessionPin, UnixTime};
 use crate::route::split::WeightedSplit;
+use crate::rule_name::RuleName;
 use crate::traffic::retry::RetryPolicy;
 use crate::traffic::timeouts::Timeouts;
-
-/// Identifies a rule in logs, metrics and the admin API.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
-pub struct RuleName {
-    /// `HTTPRoute`, `GRPCRoute`, or the kind of another source object.
-    pub kind: Arc<str>,
-    pub namespace: Arc<str>,
-    pub route: Arc<str>,
-    /// The rule's name, or `#` and its index if it has none.
-    pub rule: Arc<str>,
-}
 
 #[derive(Debug)]
 pub struct Rule {
@@ -426,35 +415,5 @@ impl Rule {
             .into_iter()
             .chain(invalid.map(BackendError::cause))
             .map(|cause| (&self.name, cause))
-    }
-}
-
-impl RuleName {
-    /// Compiles the route's rate limit, which all its rules share and which is keyed by the route's name.
-    pub(super) fn rate_limit(route: &HttpRoute) -> Result<Option<Arc<RateLimit>>, String> {
-        let Some(limit) = &route.rate_limit else {
-            return Ok(None);
-        };
-        let text = format!("{} {}/{}", route.kind, route.namespace, route.name).into();
-        RateLimit::compile(text, limit).map(|limit| Some(Arc::new(limit)))
-    }
-
-    pub(super) fn new(route: &HttpRoute, index: usize, rule: &HttpRule) -> Self {
-        Self {
-            kind: route.kind.as_str().into(),
-            namespace: route.namespace.as_str().into(),
-            route: route.name.as_str().into(),
-            rule: match rule.name.as_str() {
-                "" => format!("#{index}").into(),
-                name => name.into(),
-            },
-        }
-    }
-}
-
-impl fmt::Display for RuleName {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        let (kind, namespace) = (&self.kind, &self.namespace);
-        write!(f, "{kind} {namespace}/{} rule {}", self.route, self.rule)
     }
 }

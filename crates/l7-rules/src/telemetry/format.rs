@@ -10,57 +10,100 @@ use http::HeaderName;
 use time::format_description::BorrowedFormatItem;
 use time::macros::format_description;
 
-use super::TelemetryAttrs;
-use super::expression::header_value;
+use crate::attributes::{Expression, Stream};
+
+/// The operators that stand for an attribute.
+const ATTRIBUTES: [(&str, &str); 28] = [
+    ("PROTOCOL", "request.protocol"),
+    ("RESPONSE_CODE_DETAILS", "response.code_details"),
+    ("GRPC_STATUS", "response.grpc_status"),
+    ("GRPC_STATUS_NUMBER", "response.grpc_status"),
+    ("CONNECTION_ID", "connection.id"),
+    (
+        "CONNECTION_TERMINATION_DETAILS",
+        "connection.termination_details",
+    ),
+    ("REQUESTED_SERVER_NAME", "connection.requested_server_name"),
+    ("FILTER_CHAIN_NAME", "xds.filter_chain_name"),
+    ("DOWNSTREAM_REMOTE_ADDRESS", "source.address"),
+    ("DOWNSTREAM_REMOTE_PORT", "source.port"),
+    ("DOWNSTREAM_LOCAL_ADDRESS", "destination.address"),
+    ("DOWNSTREAM_LOCAL_PORT", "destination.port"),
+    ("DOWNSTREAM_TLS_VERSION", "connection.tls_version"),
+    (
+        "DOWNSTREAM_PEER_URI_SAN",
+        "connection.uri_san_peer_certificate",
+    ),
+    (
+        "DOWNSTREAM_PEER_DNS_SAN",
+        "connection.dns_san_peer_certificate",
+    ),
+    (
+        "DOWNSTREAM_PEER_SUBJECT",
+        "connection.subject_peer_certificate",
+    ),
+    (
+        "DOWNSTREAM_PEER_FINGERPRINT_256",
+        "connection.sha256_peer_certificate_digest",
+    ),
+    (
+        "DOWNSTREAM_LOCAL_URI_SAN",
+        "connection.uri_san_local_certificate",
+    ),
+    (
+        "DOWNSTREAM_LOCAL_DNS_SAN",
+        "connection.dns_san_local_certificate",
+    ),
+    (
+        "DOWNSTREAM_LOCAL_SUBJECT",
+        "connection.subject_local_certificate",
+    ),
+    ("UPSTREAM_HOST", "upstream.address"),
+    ("UPSTREAM_REMOTE_ADDRESS", "upstream.address"),
+    ("UPSTREAM_LOCAL_ADDRESS", "upstream.local_address"),
+    (
+        "UPSTREAM_REQUEST_ATTEMPT_COUNT",
+        "upstream.request_attempt_count",
+    ),
+    (
+        "UPSTREAM_TRANSPORT_FAILURE_REASON",
+        "upstream.transport_failure_reason",
+    ),
+    ("UPSTREAM_TLS_VERSION", "upstream.tls_version"),
+    ("UPSTREAM_PEER_URI_SAN", "upstream.uri_san_peer_certificate"),
+    ("UPSTREAM_PEER_SUBJECT", "upstream.subject_peer_certificate"),
+];
 
 /// A parsed access log format.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug)]
 pub enum LogFormat {
     Text(Template),
     Json(Vec<(String, Template)>),
 }
 
 /// A format string, split into literal text and operators.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug)]
 pub struct Template(Vec<Part>);
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug)]
 enum Part {
     Text(String),
     Operator(Operator, Option<usize>),
 }
 
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug)]
 enum Operator {
     StartTime,
-    /// The first of these that is present.
-    Request(Vec<RequestField>),
-    ResponseHeader(HeaderName),
-    Protocol,
+    /// The first of these that is present and not empty.
+    Attribute(Vec<Expression>),
     Status,
     Flags,
-    Details,
-    TransportFailure,
     BytesReceived,
     BytesSent,
     Duration,
-    UpstreamHost,
     UpstreamCluster,
-    Source,
     SourceWithoutPort,
-    SourceIdentity,
     Route,
-    GrpcStatus,
-    /// An operator that is accepted but never has a value.
-    Unset,
-}
-
-#[derive(Debug, Clone, PartialEq, Eq)]
-enum RequestField {
-    Method,
-    Path,
-    Authority,
-    Header(HeaderName),
 }
 
 impl LogFormat {
@@ -90,22 +133,16 @@ impl LogFormat {
             Self::Json(fields) => fields.iter().map(|(_, template)| template).collect(),
         };
         for part in templates.into_iter().flat_map(|template| &template.0) {
-            match part {
-                Part::Operator(Operator::Request(fields), _) => {
-                    let headers = fields.iter().filter_map(|field| match field {
-                        RequestField::Header(name) => Some(name.clone()),
-                        RequestField::Method | RequestField::Path | RequestField::Authority => None,
-                    });
-                    needed[0].extend(headers);
-                }
-                Part::Operator(Operator::ResponseHeader(name), _) => needed[1].push(name.clone()),
-                Part::Operator(..) | Part::Text(_) => {}
+            if let Part::Operator(Operator::Attribute(choices), _) = part {
+                choices
+                    .iter()
+                    .for_each(|choice| choice.collect_headers(needed));
             }
         }
     }
 
     /// Formats the log line of a request, without a trailing newline.
-    pub fn render(&self, attrs: &TelemetryAttrs<'_>) -> String {
+    pub fn render(&self, attrs: &Stream<'_>) -> String {
         match self {
             Self::Text(template) => template.render(attrs),
             Self::Json(fields) => {
@@ -138,7 +175,7 @@ impl Template {
         Ok(Self(parts))
     }
 
-    fn render(&self, attrs: &TelemetryAttrs<'_>) -> String {
+    fn render(&self, attrs: &Stream<'_>) -> String {
         let mut line = String::with_capacity(256);
         for part in &self.0 {
             match part {
@@ -158,7 +195,7 @@ impl Template {
     }
 
     /// Formats a JSON value. A numeric operator on its own yields a JSON number.
-    fn render_json(&self, attrs: &TelemetryAttrs<'_>) -> serde_json::Value {
+    fn render_json(&self, attrs: &Stream<'_>) -> serde_json::Value {
         let [Part::Operator(operator, max_len)] = &*self.0 else {
             return self.render(attrs).into();
         };
@@ -198,103 +235,78 @@ fn parse_operator(operator: &str) -> Result<Part, String> {
         None if length.is_empty() => None,
         None => return Err(unknown()),
     };
-    let header = |name: &str| name.parse::<HeaderName>().map_err(|_| unknown());
+    let operand =
+        |path: &[&str]| Expression::operand(path).map_err(|error| format!("%{operator}%: {error}"));
+    let single = |path: &[&str]| operand(path).map(|found| Operator::Attribute(vec![found]));
+    let headers = |root, map, names: &str| {
+        let choices = names
+            .split('?')
+            .map(|name| operand(&[root, map, &name.to_ascii_lowercase()]));
+        choices.collect::<Result<_, _>>().map(Operator::Attribute)
+    };
+
     let parsed = match (name, argument) {
         ("START_TIME", _) => Operator::StartTime,
-        ("REQ", Some(names)) => {
-            let names = names.split('?').map(|name| {
-                Ok(match name.to_ascii_uppercase().as_str() {
-                    ":METHOD" => RequestField::Method,
-                    ":PATH" => RequestField::Path,
-                    ":AUTHORITY" => RequestField::Authority,
-                    _ => RequestField::Header(header(name)?),
-                })
-            });
-            Operator::Request(names.collect::<Result<_, String>>()?)
-        }
-        ("RESP", Some(name)) => Operator::ResponseHeader(header(name)?),
+        ("REQ", Some(names)) => headers("request", "headers", names)?,
+        ("RESP", Some(names)) => headers("response", "headers", names)?,
+        ("TRAILER", Some(names)) => headers("response", "trailers", names)?,
+        ("CEL", Some(text)) => Operator::Attribute(vec![
+            Expression::parse(text).map_err(|error| format!("%{operator}%: {error}"))?,
+        ]),
+        ("DYNAMIC_METADATA", Some(keys)) => single(&Vec::from_iter(
+            ["metadata", "filter_metadata"]
+                .into_iter()
+                .chain(keys.split(':')),
+        ))?,
+        ("FILTER_STATE", Some(keys)) => match *Vec::from_iter(keys.split(':')) {
+            [key] | [key, "PLAIN" | "TYPED"] => single(&["filter_state", key])?,
+            [key, "FIELD", field] => single(&["filter_state", key, field])?,
+            _ => return Err(unknown()),
+        },
         (_, Some(_)) => return Err(unknown()),
-        ("PROTOCOL", None) => Operator::Protocol,
         ("RESPONSE_CODE", None) => Operator::Status,
         ("RESPONSE_FLAGS", None) => Operator::Flags,
-        ("RESPONSE_CODE_DETAILS", None) => Operator::Details,
-        ("UPSTREAM_TRANSPORT_FAILURE_REASON", None) => Operator::TransportFailure,
         ("BYTES_RECEIVED", None) => Operator::BytesReceived,
         ("BYTES_SENT", None) => Operator::BytesSent,
         ("DURATION", None) => Operator::Duration,
-        ("UPSTREAM_HOST", None) => Operator::UpstreamHost,
         ("UPSTREAM_CLUSTER" | "UPSTREAM_CLUSTER_RAW", None) => Operator::UpstreamCluster,
-        ("DOWNSTREAM_REMOTE_ADDRESS", None) => Operator::Source,
         ("DOWNSTREAM_REMOTE_ADDRESS_WITHOUT_PORT", None) => Operator::SourceWithoutPort,
-        ("DOWNSTREAM_PEER_URI_SAN", None) => Operator::SourceIdentity,
         ("ROUTE_NAME", None) => Operator::Route,
-        ("GRPC_STATUS" | "GRPC_STATUS_NUMBER", None) => Operator::GrpcStatus,
-        (
-            "CONNECTION_TERMINATION_DETAILS"
-            | "UPSTREAM_LOCAL_ADDRESS"
-            | "DOWNSTREAM_LOCAL_ADDRESS"
-            | "REQUESTED_SERVER_NAME",
-            None,
-        ) => Operator::Unset,
-        _ => return Err(unknown()),
+        (name, None) => {
+            let (_, attribute) = ATTRIBUTES
+                .iter()
+                .find(|(other, _)| *other == name)
+                .ok_or_else(unknown)?;
+            single(&Vec::from_iter(attribute.split('.')))?
+        }
     };
     Ok(Part::Operator(parsed, max_len))
 }
 
 impl Operator {
-    fn value(&self, attrs: &TelemetryAttrs<'_>) -> Option<String> {
-        let text = |text: &str| Some(text.to_owned());
-        match self {
-            Self::StartTime => Some(start_time(attrs)),
-            Self::Request(fields) => fields
-                .iter()
-                .find_map(|field| field.value(attrs))
-                .map(str::to_owned),
-            Self::ResponseHeader(header) => text(header_value(attrs.response_headers, header)?),
-            Self::Protocol => text(version_name(attrs.version?)),
-            Self::Status => Some(attrs.status.unwrap_or_default().to_string()),
-            Self::Flags => text(attrs.flags),
-            Self::Details => Some(attrs.details().into_owned()),
-            Self::TransportFailure => text(attrs.error.filter(|_| attrs.flags == "UF")?),
-            Self::BytesReceived => Some(attrs.bytes_received.to_string()),
-            Self::BytesSent => Some(attrs.bytes_sent.to_string()),
-            Self::Duration => Some(attrs.duration.as_millis().to_string()),
-            Self::UpstreamHost => Some(attrs.endpoint?.to_string()),
-            Self::UpstreamCluster => text(attrs.service?),
-            Self::Source => Some(attrs.source.to_string()),
-            Self::SourceWithoutPort => Some(attrs.source.ip().to_string()),
-            Self::SourceIdentity => text(attrs.identity),
-            Self::Route => text(attrs.route?),
-            Self::GrpcStatus => Some(attrs.grpc_status?.to_string()),
-            Self::Unset => None,
-        }
-    }
-}
-
-impl RequestField {
-    fn value<'t>(&self, attrs: &TelemetryAttrs<'t>) -> Option<&'t str> {
-        match self {
-            Self::Method => attrs.method,
-            Self::Path => attrs.path,
-            Self::Authority => attrs.authority,
-            // The waypoint generates the id if the client sent none.
-            Self::Header(header) if header == "x-request-id" => attrs.request_id,
-            Self::Header(header) => header_value(attrs.request_headers, header),
-        }
-    }
-}
-
-/// Envoy's name for an HTTP version.
-pub fn version_name(version: http::Version) -> &'static str {
-    match version {
-        http::Version::HTTP_10 => "HTTP/1.0",
-        http::Version::HTTP_2 => "HTTP/2",
-        _ => "HTTP/1.1",
+    fn value(&self, attrs: &Stream<'_>) -> Option<String> {
+        Some(match self {
+            Self::StartTime => start_time(attrs),
+            Self::Attribute(choices) => {
+                let mut texts = choices
+                    .iter()
+                    .filter_map(|choice| Some(choice.eval(attrs)?.to_text()));
+                texts.find(|text| !text.is_empty())?
+            }
+            Self::Status => attrs.status.unwrap_or_default().to_string(),
+            Self::Flags => attrs.flags.to_owned(),
+            Self::BytesReceived => attrs.bytes_received.to_string(),
+            Self::BytesSent => attrs.bytes_sent.to_string(),
+            Self::Duration => attrs.duration?.as_millis().to_string(),
+            Self::UpstreamCluster => attrs.service?.to_owned(),
+            Self::SourceWithoutPort => attrs.connection.source.ip().to_string(),
+            Self::Route => attrs.rule?.to_owned(),
+        })
     }
 }
 
 /// RFC 3339 in UTC, with milliseconds.
-fn start_time(attrs: &TelemetryAttrs<'_>) -> String {
+fn start_time(attrs: &Stream<'_>) -> String {
     const FORMAT: &[BorrowedFormatItem<'_>] =
         format_description!("[year]-[month]-[day]T[hour]:[minute]:[second].[subsecond digits:3]Z");
     let started = time::OffsetDateTime::from(attrs.started);

@@ -1,13 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Metric overrides of the Telemetry API: disable metrics, remove tags, and set tags from expressions.
 
-use std::borrow::Cow;
 use std::sync::Arc;
 
 use http::HeaderName;
 use proto::waypoint as wire;
 
-use super::{Expression, TelemetryAttrs};
+use crate::attributes::{Expression, Stream};
 
 /// Maximum length of a tag value, in bytes.
 const MAX_TAG_VALUE_BYTES: usize = 256;
@@ -104,12 +103,14 @@ impl MetricOverrides {
 
 impl EvaluatedOverrides {
     /// Evaluates the tag expressions for one request or connection.
-    pub fn evaluate(overrides: &Arc<MetricOverrides>, attrs: &TelemetryAttrs<'_>) -> Self {
+    pub fn evaluate(overrides: &Arc<MetricOverrides>, attrs: &Stream<'_>) -> Self {
         let tags = overrides.0.iter().flat_map(|entry| &entry.tags);
         let mut room = MAX_TOTAL_BYTES;
         let values = tags.map(|(_, value)| {
             // Istio's value for a tag that cannot be evaluated.
-            let text = value.eval_string(attrs).unwrap_or(Cow::Borrowed("unknown"));
+            let text = value
+                .eval(attrs)
+                .map_or_else(|| "unknown".to_owned(), |value| value.to_text());
             let length = text.floor_char_boundary(MAX_TAG_VALUE_BYTES.min(room));
             room -= length;
             text[..length].into()

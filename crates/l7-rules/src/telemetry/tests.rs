@@ -7,41 +7,124 @@ use proto::waypoint::expression::Kind;
 use proto::waypoint::{Known, Operation};
 
 use super::*;
+use crate::attributes::{Connection, Peer, Progress, Properties, Upstream};
 
-fn headers() -> (CapturedHeaders, CapturedHeaders) {
-    let header = |name: &'static str, value: &str| (HeaderName::from_static(name), value.into());
-    (
-        vec![header("x-user", "ann"), header("user-agent", "curl/8")],
-        vec![header("server", "mine")],
-    )
+/// What the attributes of a request borrow.
+struct Facts {
+    connection: Connection,
+    progress: Progress,
+    properties: Properties,
+    request: HeaderMap,
+    response: HeaderMap,
 }
 
-fn attrs<'e>((request, response): &'e (CapturedHeaders, CapturedHeaders)) -> TelemetryAttrs<'e> {
-    TelemetryAttrs {
+fn facts() -> Facts {
+    let header =
+        |name: &'static str, value: &str| (HeaderName::from_static(name), value.parse().unwrap());
+    let claims = serde_json::json!({"sub": "ada", "groups": ["admins"], "team": "admins-2"});
+    Facts {
+        connection: Connection {
+            node: Arc::default(),
+            id: 1,
+            source: "10.0.0.1:1234".parse().unwrap(),
+            destination: "10.96.0.1:80".parse().unwrap(),
+            peer: Peer {
+                identity: "spiffe://td/ns/shop/sa/client".parse().ok(),
+                workload: "client".into(),
+                ..Peer::default()
+            },
+            local_identity: "spiffe://td/ns/shop/sa/waypoint".parse().unwrap(),
+            server_name: None,
+            listener: None,
+            tls: None,
+        },
+        progress: Progress {
+            claims: claims.as_object().cloned().map(Arc::new),
+            upstream: Some(Upstream {
+                address: "10.0.0.2:80".parse().unwrap(),
+                peer: Peer::default(),
+                locality: Arc::default(),
+                attempts: 1,
+                started_at: std::time::Instant::now(),
+                connect_time: None,
+                socket: None,
+            }),
+            ..Progress::default()
+        },
+        properties: vec![("tier".into(), b"gold\nline"[..].into())],
+        request: HeaderMap::from_iter([header("x-user", "ann"), header("user-agent", "curl/8")]),
+        response: HeaderMap::from_iter([header("server", "mine")]),
+    }
+}
+
+fn attrs(facts: &Facts) -> Stream<'_> {
+    Stream {
+        properties: Some(&facts.properties),
         started: UNIX_EPOCH + Duration::from_millis(951_827_696_789),
-        duration: Duration::from_micros(12_345),
-        scheme: "http",
+        duration: Some(Duration::from_micros(12_345)),
+        scheme: Some("http"),
         method: Some("GET"),
         path: Some("/cart/1?x=y"),
         authority: Some("app.shop"),
         version: Some(http::Version::HTTP_11),
-        request_headers: request,
-        response_headers: response,
+        request_headers: Some(&facts.request),
+        response_headers: Some(&facts.response),
         request_id: Some("id-1"),
         user_agent: Some("curl/8"),
         bytes_received: 5,
         bytes_sent: 70,
         status: Some(503),
-        grpc_status: None,
         flags: "UF",
         error: Some("cannot connect"),
-        source: "10.0.0.1:1234".parse().unwrap(),
-        identity: "spiffe://td/ns/shop/sa/client",
-        connect_authority: "app.shop.svc.cluster.local:80",
-        endpoint: Some("10.0.0.2:80".parse().unwrap()),
         service: Some("app.shop.svc.cluster.local"),
-        route: Some("HTTPRoute shop/r rule #0"),
+        rule: Some("HTTPRoute shop/r rule #0"),
+        ..Stream::new(&facts.connection, &facts.progress)
     }
+}
+
+#[test]
+fn a_format_reads_any_attribute() {
+    let claims = "metadata.filter_metadata['envoy.filters.http.jwt_authn'].payload";
+    for (format, line) in [
+        (
+            "%FILTER_STATE(wasm.tier:PLAIN)% %FILTER_STATE(wasm.other)%",
+            "gold line -",
+        ),
+        ("%FILTER_STATE(downstream_peer:FIELD:workload)%", "client"),
+        (
+            "%DYNAMIC_METADATA(envoy.filters.http.jwt_authn:payload:groups)%",
+            r#"["admins"]"#,
+        ),
+        (
+            "%DOWNSTREAM_LOCAL_ADDRESS% %REQUESTED_SERVER_NAME%",
+            "10.96.0.1:80 -",
+        ),
+        (
+            "%CEL(request.duration > duration('12ms'))% %CEL(request.total_size)%",
+            "true 30",
+        ),
+        (
+            &format!("%CEL('admins' in {claims}.groups)% %CEL('admins' in {claims}.team)%"),
+            "true -",
+        ),
+    ] {
+        assert_eq!(
+            LogFormat::text(format).unwrap().render(&attrs(&facts())),
+            line,
+            "{format}"
+        );
+    }
+}
+
+#[test]
+fn a_client_without_a_certificate_has_no_mutual_tls() {
+    let mut facts = facts();
+    facts.connection.peer.identity = None;
+    assert!(
+        Expression::parse("!connection.mtls")
+            .unwrap()
+            .is_true(&attrs(&facts))
+    );
 }
 
 fn kind(kind: Kind) -> wire::Expression {
@@ -52,6 +135,7 @@ fn operand(attribute: Known, key: &str) -> wire::Expression {
     kind(Kind::Operand(wire::Operand {
         known: attribute.into(),
         key: key.into(),
+        path: Vec::new(),
     }))
 }
 
@@ -73,10 +157,10 @@ fn number(number: f64) -> wire::Expression {
 #[test]
 fn filters_are_evaluated_and_errors_do_not_match() {
     use Operation as Op;
-    let headers = headers();
+    let facts = facts();
     let check = |wire: &wire::Expression, expected: bool| {
         let compiled = Expression::compile(wire).unwrap();
-        assert_eq!(compiled.is_true(&attrs(&headers)), expected, "{wire:?}");
+        assert_eq!(compiled.is_true(&attrs(&facts)), expected, "{wire:?}");
     };
     let code = || operand(Known::ResponseCode, "");
     let path = || operand(Known::RequestPath, "");
@@ -139,7 +223,7 @@ fn malformed_expressions_are_rejected() {
         assert!(error.contains(expected), "{error}");
     };
     check(wire::Expression::default(), "unknown kind");
-    check(operand(Known::Nothing, ""), "unknown attribute 0");
+    check(operand(Known::Nothing, ""), "unknown attribute");
     check(
         operand(Known::AnyRequestHeader, "a b"),
         "not a valid header name",
@@ -156,10 +240,10 @@ fn malformed_expressions_are_rejected() {
 
 #[test]
 fn text_format_matches_envoy() {
-    let headers = headers();
+    let facts = facts();
     let check = |format: &str, line: &str| {
         let format = LogFormat::text(format).unwrap();
-        assert_eq!(format.render(&attrs(&headers)), line);
+        assert_eq!(format.render(&attrs(&facts)), line);
     };
     check(
         "[%START_TIME%] \"%REQ(:METHOD)% %REQ(X-ENVOY-ORIGINAL-PATH?:PATH)% %PROTOCOL%\" %RESPONSE_CODE% %RESPONSE_FLAGS%",
@@ -193,7 +277,7 @@ fn json_format_keeps_numbers_and_uses_null_for_missing_values() {
     let fields = fields.map(|(key, text)| (key.to_owned(), text.to_owned()));
     let line = LogFormat::json(&fields.into())
         .unwrap()
-        .render(&attrs(&headers()));
+        .render(&attrs(&facts()));
     assert_eq!(
         line,
         r#"{"code":503,"fixed":"a\"b","local":null,"who":"ann from 10.0.0.1"}"#
@@ -230,33 +314,27 @@ fn invalid_filter_and_format_fall_back_to_the_defaults() {
     };
     let (telemetry, problems) = Telemetry::compile(&wire);
     assert_eq!(problems.len(), 2, "{problems:?}");
-    assert_eq!(
-        telemetry.log_entries(&attrs(&headers())),
-        [LogEntry::Builtin]
-    );
+    assert_eq!(telemetry.log_entries(&attrs(&facts())), [LogEntry::Builtin]);
 }
 
 #[test]
 fn unset_access_logs_use_the_default_and_an_empty_list_disables_them() {
-    let headers = headers();
+    let facts = facts();
     assert_eq!(
-        Telemetry::default().log_entries(&attrs(&headers)),
+        Telemetry::default().log_entries(&attrs(&facts)),
         [LogEntry::Builtin]
     );
     let wire = wire::Telemetry {
         access_logs: Some(wire::AccessLogs::default()),
         ..wire::Telemetry::default()
     };
-    assert_eq!(
-        Telemetry::compile(&wire).0.log_entries(&attrs(&headers)),
-        []
-    );
+    assert_eq!(Telemetry::compile(&wire).0.log_entries(&attrs(&facts)), []);
 }
 
 #[test]
 fn tcp_connection_is_logged_without_http_attributes() {
-    let headers = headers();
-    let attrs = TelemetryAttrs {
+    let facts = facts();
+    let attrs = Stream {
         method: None,
         path: None,
         authority: None,
@@ -264,7 +342,7 @@ fn tcp_connection_is_logged_without_http_attributes() {
         status: None,
         user_agent: None,
         request_id: None,
-        ..attrs(&headers)
+        ..attrs(&facts)
     };
     let line =
         LogFormat::text("%REQ(:METHOD)% %REQ(:PATH)% %PROTOCOL% %RESPONSE_CODE% %BYTES_SENT%");
@@ -301,9 +379,8 @@ fn otlp_access_log_has_custom_attributes() {
     };
     let (telemetry, problems) = Telemetry::compile(&wire(4317));
     assert_eq!(problems, [""; 0]);
-    let headers = headers();
-    let [LogEntry::Export(collector, content)] = &telemetry.log_entries(&attrs(&headers))[..]
-    else {
+    let facts = facts();
+    let [LogEntry::Export(collector, content)] = &telemetry.log_entries(&attrs(&facts))[..] else {
         panic!("{telemetry:?}");
     };
     assert_eq!(collector.to_string(), "otel.obs:4317");
@@ -312,7 +389,7 @@ fn otlp_access_log_has_custom_attributes() {
     // An invalid collector is reported, and the default access log is used.
     let (telemetry, problems) = Telemetry::compile(&wire(0));
     assert_eq!(problems, ["access log: invalid collector port 0"]);
-    assert_eq!(telemetry.log_entries(&attrs(&headers)), [LogEntry::Builtin]);
+    assert_eq!(telemetry.log_entries(&attrs(&facts)), [LogEntry::Builtin]);
 }
 
 #[test]
@@ -351,9 +428,9 @@ fn overrides_disable_metrics_and_remove_or_set_tags() {
         ),
     ]);
     assert_eq!(needed[0], [HeaderName::from_static("x-user")]);
-    let headers = headers();
+    let facts = facts();
     let evaluated =
-        overrides.map(|overrides| EvaluatedOverrides::evaluate(&overrides, &attrs(&headers)));
+        overrides.map(|overrides| EvaluatedOverrides::evaluate(&overrides, &attrs(&facts)));
     let labels = [("reporter", "waypoint"), ("source_app", "a"), ("code", "1")];
     let labels_of = |evaluated: Option<&EvaluatedOverrides>, metric: &str| {
         let render = |labels: &[(&str, &str)]| {
@@ -383,7 +460,7 @@ fn the_tag_values_of_one_request_have_a_total_limit() {
         ..wire::MetricOverride::default()
     };
     let overrides = MetricOverrides::compile(&[entry], &mut Default::default(), &mut Vec::new());
-    let evaluated = EvaluatedOverrides::evaluate(&Arc::new(overrides.unwrap()), &attrs(&headers()));
+    let evaluated = EvaluatedOverrides::evaluate(&Arc::new(overrides.unwrap()), &attrs(&facts()));
 
     let length = |labels: &[(&str, &str)]| labels.iter().map(|(_, value)| value.len()).sum();
     assert_eq!(
@@ -396,7 +473,7 @@ proptest! {
     #[test]
     fn arbitrary_formats_do_not_panic(format in "[%A-Z_():?a-z0-9é ]{0,40}") {
         if let Ok(format) = LogFormat::text(&format) {
-            let _ = format.render(&attrs(&headers()));
+            let _ = format.render(&attrs(&facts()));
         }
     }
 }

@@ -62,6 +62,8 @@ enum Holder {
     Policies,
     /// See [`Item::for_gateway_policies`].
     GatewayPolicies,
+    /// See [`Item::for_clusters`].
+    Clusters,
 }
 
 /// What an item is of its object, in the order of admission.
@@ -156,6 +158,13 @@ impl Item {
     #[must_use]
     pub(crate) fn for_gateway_policies(mut self) -> Self {
         self.account.holder = Holder::GatewayPolicies;
+        self
+    }
+
+    /// For the clusters of a service. These have accounts of their own, because a plugin of any namespace makes them exist.
+    #[must_use]
+    pub(crate) fn for_clusters(mut self) -> Self {
+        self.account.holder = Holder::Clusters;
         self
     }
 

@@ -17,7 +17,7 @@
 
 use kinds::Kind;
 
-use super::engine::Table;
+use super::engine::Links;
 use super::routes::backends::{Backend, find_backend};
 use super::state::{Change, Component, Settings, State};
 use super::workloads::hosts::service_of_host;
@@ -33,17 +33,51 @@ pub(crate) const NOT_PERMITTED: &str = "RefNotPermitted";
 /// The ReferenceGrants.
 #[derive(Debug, Default)]
 pub(crate) struct ReferenceGrants {
-    objects: Table<NamespacedName, kinds::ReferenceGrantSpec>,
+    by_entry: Links<GrantEntry, NamespacedName>,
+}
+
+/// An entry of `from` or `to`.
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+struct GrantEntry {
+    /// That of the grant.
+    namespace: String,
+    /// `KIND/GROUP`.
+    kind: String,
+    side: GrantSide,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
+enum GrantSide {
+    From { namespace: String },
+    To { name: Option<String> },
 }
 
 impl Component for ReferenceGrants {
     const KINDS: &[Kind] = &[Kind::ReferenceGrant];
 
     fn apply(&mut self, change: &mut Change<'_>) {
-        let after = change
-            .object::<kinds::ReferenceGrant>()
-            .map(|grant| grant.spec.clone());
-        self.objects.set(change.name, after, change.work);
+        let entry = |kind: &str, group: &str, side| GrantEntry {
+            namespace: change.name.namespace.to_string(),
+            kind: format!("{kind}/{group}"),
+            side,
+        };
+
+        let mut entries = Vec::new();
+        if let Some(grant) = change.object::<kinds::ReferenceGrant>() {
+            for from in &grant.spec.from {
+                let namespace = from.namespace.clone();
+                entries.push(entry(
+                    &from.kind,
+                    &from.group,
+                    GrantSide::From { namespace },
+                ));
+            }
+            for to in &grant.spec.to {
+                let name = to.name.clone();
+                entries.push(entry(&to.kind, &to.group, GrantSide::To { name }));
+            }
+        }
+        self.by_entry.set(change.name, entries, change.work);
     }
 }
 
@@ -65,21 +99,25 @@ pub(crate) fn permit_reference(
         return Ok(());
     }
 
-    let is = |expected: Kind, group: &str, kind: &str| {
-        expected.group() == group && expected.name() == kind
+    let entry = |kind: Kind, side| GrantEntry {
+        namespace: target.namespace.to_string(),
+        kind: format!("{}/{}", kind.name(), kind.group()),
+        side,
     };
-    for (_, grant) in state.ingress.grants.objects.in_namespace(&target.namespace) {
-        let has_source = grant.from.iter().any(|source| {
-            is(from.kind, &source.group, &source.kind) && source.namespace == from.namespace
-        });
-        let has_target = grant.to.iter().any(|to| {
-            is(kind, &to.group, &to.kind)
-                && to.name.as_deref().is_none_or(|name| *name == *target.name)
-        });
-        if has_source && has_target {
+    let namespace = from.namespace.to_owned();
+    let source = entry(from.kind, GrantSide::From { namespace });
+    for name in [None, Some(target.name.to_string())] {
+        let target = entry(kind, GrantSide::To { name });
+        if state
+            .ingress
+            .grants
+            .by_entry
+            .has_common_value([&source, &target])
+        {
             return Ok(());
         }
     }
+
     let plural = if from.kind == Kind::Ingress {
         "es"
     } else {

@@ -14,6 +14,7 @@ mod addresses;
 mod labels;
 mod links;
 mod readers;
+mod scopes;
 mod table;
 mod tracking;
 
@@ -39,6 +40,7 @@ use crate::output::xds::{ResourceChange, ResourceKey, ResourceVersion};
 pub(crate) use self::addresses::AddressIndex;
 pub(crate) use self::labels::{LabelIndex, SelectorIndex};
 pub(crate) use self::links::Links;
+pub(crate) use self::scopes::{ScopeIndex, ScopeKey};
 pub(crate) use self::table::{Table, Value};
 pub(crate) use self::tracking::Tracker;
 

@@ -7,6 +7,7 @@
 
 pub(crate) mod chain;
 pub(crate) mod load_state;
+mod placement;
 pub(crate) mod plugin;
 
 use super::state::area;
@@ -15,6 +16,7 @@ area! {
     /// The plugins, and what proxies report about them.
     Plugins {
         objects: plugin::PluginObjects,
+        placement: placement::Placement,
         reports: load_state::ProxyReports,
     }
 }

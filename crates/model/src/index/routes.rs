@@ -5,6 +5,7 @@ pub(crate) mod admission;
 mod backend_policies;
 pub(crate) mod backend_tls;
 pub(crate) mod backends;
+pub(crate) mod clusters;
 pub(crate) mod destination_rule;
 pub(crate) mod route;
 pub(crate) mod siblings;

@@ -16,9 +16,9 @@ use std::sync::Arc;
 use bytes::Bytes;
 use prost::Message as _;
 use proto::{
-    ADDRESS_TYPE_URL, AUTHORIZATION_TYPE_URL, CONNECTION_LOGS_TYPE_URL, GATEWAY_ROUTE_TYPE_URL,
-    GATEWAY_SECRET_TYPE_URL, GATEWAY_TYPE_URL, PLUGIN_TYPE_URL, WAYPOINT_SERVICE_TYPE_URL,
-    WAYPOINT_TYPE_URL,
+    ADDRESS_TYPE_URL, AUTHORIZATION_TYPE_URL, CALLER_CLUSTERS_TYPE_URL, CLUSTERS_TYPE_URL,
+    CONNECTION_LOGS_TYPE_URL, GATEWAY_ROUTE_TYPE_URL, GATEWAY_SECRET_TYPE_URL, GATEWAY_TYPE_URL,
+    PLUGIN_TYPE_URL, WAYPOINT_SERVICE_TYPE_URL, WAYPOINT_TYPE_URL,
 };
 use xxhash_rust::xxh64::xxh64;
 
@@ -45,11 +45,22 @@ pub enum ResourceType {
     GatewayRoute,
     /// A Wasm plugin, with its pull credentials. Sent only to the waypoints and gateways that it applies to.
     Plugin,
+    /// How proxies reach a service that they call themselves.
+    Clusters,
+    /// Replaces [`Self::Clusters`] for one calling namespace. Sent to [`proxies_of`] one namespace.
+    CallerClusters,
+}
+
+/// The recipient that stands for all waypoints and ingress gateways of a namespace.
+pub fn proxies_of(namespace: &str) -> NamespacedName {
+    NamespacedName::new(namespace, "*")
 }
 
 impl ResourceType {
     /// All served types, each after those that it may reference.
-    pub const ALL: [Self; 9] = [
+    pub const ALL: [Self; 11] = [
+        Self::CallerClusters,
+        Self::Clusters,
         Self::Authorization,
         Self::Address,
         Self::Plugin,
@@ -65,7 +76,7 @@ impl ResourceType {
     pub fn is_per_gateway(self) -> bool {
         !matches!(
             self,
-            Self::Address | Self::Authorization | Self::ConnectionLogs
+            Self::Address | Self::Authorization | Self::ConnectionLogs | Self::Clusters
         )
     }
 
@@ -85,6 +96,8 @@ impl ResourceType {
             Self::Gateway => GATEWAY_TYPE_URL,
             Self::GatewayRoute => GATEWAY_ROUTE_TYPE_URL,
             Self::Plugin => PLUGIN_TYPE_URL,
+            Self::Clusters => CLUSTERS_TYPE_URL,
+            Self::CallerClusters => CALLER_CLUSTERS_TYPE_URL,
         }
     }
 
@@ -100,6 +113,8 @@ impl ResourceType {
             Self::Gateway => "gateway",
             Self::GatewayRoute => "gateway_route",
             Self::Plugin => "plugin",
+            Self::Clusters => "clusters",
+            Self::CallerClusters => "caller_clusters",
         }
     }
 }

@@ -3,6 +3,7 @@
 
 mod addresses;
 mod budgets;
+mod clusters;
 mod consent;
 mod guards;
 mod hosts;
@@ -18,7 +19,8 @@ use std::collections::BTreeMap;
 use std::path::Path;
 
 use bytes::Bytes;
-use kinds::{Document, Documents, Event, Kind, ObjectKey};
+use kinds::parse::{self, Format, ParsedItem, SecurityImpact};
+use kinds::{Documents, Event, Kind, ObjectKey};
 use mesh::{AddressBatch, Store, Update};
 use model::consent::Consent;
 use model::index::{Changes, Index, Startup};
@@ -75,9 +77,23 @@ fn index_allocating(
 }
 
 fn events(manifests: &[Value]) -> Vec<Event> {
-    let objects = manifests
+    manifests
         .iter()
-        .filter_map(|manifest| Document::from(manifest.clone()).object().0);
+        .flat_map(|manifest| source_events(&manifest.to_string(), Format::Json))
+        .collect()
+}
+
+/// As from a source: an object that cannot be read becomes its placeholder.
+fn source_events(text: &str, format: Format) -> Vec<Event> {
+    let objects = parse::parse(text, format)
+        .into_iter()
+        .filter_map(|item| match item {
+            ParsedItem::Object { object, .. } => Some(object),
+            ParsedItem::Finding(finding) => match finding.impact {
+                SecurityImpact::Policy(placeholder) => Some(placeholder.unpack()),
+                SecurityImpact::None | SecurityImpact::Unknown => None,
+            },
+        });
     objects.map(Event::Applied).collect()
 }
 

@@ -263,3 +263,20 @@ async fn a_token_service_passes_the_guard_and_needs_tls() {
         assert_eq!(tokens.take_requests(), []);
     }
 }
+
+#[tokio::test]
+async fn an_identity_token_is_posted_to_the_token_service() {
+    let registry = Server::plain().await;
+    let tokens = Server::plain().await;
+    put_image(&registry, "v1", &[(MODULE, &module("a"))]);
+    let form = TOKEN_TARGET.replace('?', "#")
+        + "&grant_type=refresh_token&client_id=culvert&refresh_token=r%26";
+    let posted = tokens.put(&form, [ok(r#"{"access_token": "t"}"#)]);
+    registry.require("Bearer t", &challenge(&posted.replace('#', "?")));
+
+    let source = Source {
+        credentials: Some(Credentials::RefreshToken("r&".into())),
+        ..source(&url(&registry, ":v1"))
+    };
+    assert_eq!(bytes(&insecure(), &source).await, Ok(module("a")));
+}

@@ -113,9 +113,19 @@ async fn serve(
     let mut head = String::new();
     while !head.ends_with("\r\n\r\n") {
         head.push(stream.read_u8().await?.into());
-        if !head.starts_with('G') {
+        if !head.starts_with(['G', 'P']) {
             return stream.write_all(b"HTTP/1.1 400 Bad Request\r\n\r\n").await;
         }
+    }
+
+    // A form counts as a part of the target.
+    if let Some(length) = head
+        .lines()
+        .find_map(|line| line.strip_prefix("content-length: "))
+    {
+        let mut form = vec![0; length.parse().unwrap()];
+        stream.read_exact(&mut form).await?;
+        head = head.replacen(" HTTP/", &format!("#{} HTTP/", form.escape_ascii()), 1);
     }
     let answer = answer(&head, &mut state.lock());
     match answer {

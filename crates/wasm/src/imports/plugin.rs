@@ -3,9 +3,11 @@
 
 use std::time::{Duration, SystemTime};
 
-use wasmtime::Linker;
+use wasmtime::{Caller, Linker};
 
 use crate::abi::{ROOT_CONTEXT, Status};
+use crate::host::ForeignCall;
+use crate::memory::Memory;
 use crate::state::{Root, State};
 use crate::{log, memory};
 
@@ -76,12 +78,40 @@ pub(super) fn define(linker: &mut Linker<State>) -> wasmtime::Result<()> {
         }
     );
 
-    linker.func_wrap(
-        "env",
-        "proxy_call_foreign_function",
-        |_: u32, _: u32, _: u32, _: u32, _: u32, _: u32| Status::NotFound as u32,
-    )?;
+    linker.func_wrap("env", "proxy_call_foreign_function", call_foreign_function)?;
     Ok(())
+}
+
+fn call_foreign_function(
+    mut caller: Caller<'_, State>,
+    name: u32,
+    name_length: u32,
+    arguments: u32,
+    arguments_length: u32,
+    pointer_out: u32,
+    length_out: u32,
+) -> wasmtime::Result<u32> {
+    let call = |state: &mut State, memory: &mut Memory<'_>, result: &mut Vec<u8>| {
+        let arguments = memory.get(arguments, arguments_length)?;
+        state.check_buffer_size(arguments.len(), "proxy_call_foreign_function")?;
+        let call = ForeignCall {
+            name: memory.get(name, name_length)?,
+            arguments,
+            result,
+            max_result_bytes: state.plugin.limits.buffer_bytes.saturating_mul(2),
+            reserve: &mut |bytes| state.reservation.grow(bytes).is_ok(),
+        };
+        state.host.foreign_function(state.context, call)
+    };
+
+    // The C++ SDK passes null for a result that it does not want.
+    if pointer_out == 0 && length_out == 0 {
+        return super::run(&mut caller, |state, memory| {
+            call(state, memory, &mut Vec::new())
+        })
+        .map(super::status_code);
+    }
+    super::run_returning(&mut caller, (pointer_out, length_out), call)
 }
 
 fn set_tick_period(state: &mut State, milliseconds: u32) {

@@ -38,8 +38,8 @@ fn a_module_that_cannot_run_is_refused_with_the_reason() {
     let refuse = &["(return (i32.const 0))"][..];
     let cases = [
         (
-            valid.replace("0_2_1", "0_1_0"),
-            "ABI 0.1.0; only 0.2.0 and 0.2.1",
+            valid.replace("0_2_1", "0_3_0"),
+            "ABI 0.3.0; only 0.1.0, 0.2.0 and 0.2.1",
         ),
         (
             "(module)".to_owned(),
@@ -62,7 +62,7 @@ fn a_module_that_cannot_run_is_refused_with_the_reason() {
             "incompatible import type for `env::proxy_log`",
         ),
         (with("(func (result i32))"), "not a valid Wasm module"),
-        (with("(memory 1)"), "not a valid Wasm module"),
+        (with("(memory i64 1)"), "not a valid Wasm module"),
         (
             with(r#"(func (export "proxy_on_tick"))"#),
             "export proxy_on_tick has the wrong type",

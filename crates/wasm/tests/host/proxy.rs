@@ -168,6 +168,14 @@ impl Host for Proxy {
         Ok(())
     }
 
+    fn foreign_function(&mut self, _: u32, call: wasm::ForeignCall<'_>) -> Result<(), Status> {
+        if call.name != b"echo" {
+            return Err(Status::NotFound);
+        }
+        call.result.extend_from_slice(call.arguments);
+        Ok(())
+    }
+
     fn http_call(&mut self, id: u32, call: HttpCall<'_>) -> Result<(), Status> {
         if call.cluster != "known" {
             return Err(Status::BadArgument);

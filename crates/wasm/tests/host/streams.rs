@@ -200,7 +200,9 @@ fn properties_come_from_the_plugin_or_the_proxy() {
         "get_property 'request\0path\0' bytes => 0 2:request.path",
         "get_property 0 5000 bytes => 1",
         "set_property 'a\0b' 'c' => 0",
-        "call_foreign_function 'compress' '' bytes => 1",
+        "call_foreign_function 'other' '' bytes => 1",
+        "call_foreign_function 'echo' 'a' bytes => 0 a",
+        "call_foreign_function 'echo' 'a' 0 0 => 0",
     ]);
     assert_eq!(events(&mut vm), [r#"set 2 ["a", "b"] c"#]);
 }

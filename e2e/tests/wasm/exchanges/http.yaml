@@ -94,9 +94,16 @@ exchanges:
   response: '200 [x-plugins: a; x-seen-x-plugins: a; x-seen-x-result: 200 /callout a question; x-server: 1] hello'
 - request: {do: "call outbound|81||direct.plugins.svc.cluster.local"}
   response: '200 [x-plugins: a; x-seen-x-plugins: a; x-seen-x-result: 200 /callout a question; x-server: 1]'
-  waypoint:
-    response: '200 [x-plugins: a; x-seen-x-plugins: a; x-seen-x-result: 503   upstream connect error or disconnect/reset before headers; x-server: 1]'
-    reason: A waypoint knows the protocols of the Services that it serves. It calls others with HTTP/1.1, which this port refuses.
+- request: {do: "call outbound|443||secure.example"}
+  response: '200 [x-plugins: a; x-seen-x-plugins: a; x-seen-x-result: 200 /callout a question; x-server: 1]'
+- request: {do: "call outbound|443|v1|secure.example"}
+  response: '200 [x-plugins: a; x-seen-x-plugins: a; x-seen-x-result: 200 /callout a question; x-server: 1]'
+- request: {do: "call inbound-vip|80|http|http.plugins.svc.cluster.local"}
+  response: '200 [x-plugins: a; x-seen-x-plugins: a; x-seen-x-result: 200 /callout a question; x-server: 1]'
+- request: {do: "call-without-authority outbound|80||direct.plugins.svc.cluster.local"}
+  response: '200 [x-plugins: a; x-seen-x-plugins: a; x-seen-x-result: 200 /callout a question; x-server: 1]'
+- request: {do: 'call outbound|443|v2|secure.example'}
+  response: '200 [content-type: text/plain; x-plugins: a] error status returned by host: bad argument'
 - request: {do: "call-response outbound|80||direct.plugins.svc.cluster.local", body: [hello]}
   response: '200 [x-plugins: a; x-result: 200 /callout a question; x-seen-x-plugins: a; x-server: 1] hello'
 - request: {do: call unknown}

@@ -96,7 +96,11 @@ async fn report(stream: &XdsStream, states: &[(&str, &str, State)]) {
         name: name.into(),
         version: version.into(),
         state: state.into(),
-        reason: "no such\nimage".into(),
+        reason: if state == State::Failed {
+            "no such\nimage".into()
+        } else {
+            String::new()
+        },
     };
     stream
         .send(DeltaDiscoveryRequest {
@@ -157,15 +161,14 @@ async fn pull_credentials_reach_only_the_plugins_proxies_and_no_debug_page() {
 
     server.remove("secret.json");
     let (_, sent) = accept_plugin(&mut stream).await;
-    assert_eq!(
-        (sent.credentials, &*sent.credentials_error),
-        (None, "there is no Secret shop/pull")
-    );
-    status_with(
-        &server,
-        "auth",
-        "spec.imagePullSecret: there is no Secret shop/pull",
-    )
+    assert_eq!((sent.credentials, &*sent.credentials_error), (None, ""));
+    eventually(async || {
+        server
+            .page("/debug/problems")
+            .await
+            .contains("there is no Secret shop/pull")
+            .then_some(())
+    })
     .await;
 }
 

@@ -180,7 +180,7 @@ async fn properties_describe_the_request_its_peers_and_the_proxy() {
         ("upstream.address", &app.to_string()),
         (
             "xds.cluster_name",
-            "outbound|80||app.shop.svc.cluster.local",
+            "inbound-vip|80|http|app.shop.svc.cluster.local",
         ),
         ("node.metadata.NAMESPACE", "shop"),
     ] {

@@ -50,6 +50,11 @@ enum Step {
 
 impl BodyFilter {
     pub(super) fn new(context: Arc<Context>, direction: Direction) -> Self {
+        context
+            .exchange
+            .lock()
+            .flow(context.slot, direction)
+            .is_open = true;
         Self {
             context,
             direction,
@@ -76,6 +81,7 @@ impl BodyFilter {
         }
         if !flow.is_held {
             flow.stage = None;
+            flow.is_open = !self.has_input_ended;
             if !flow.buffer.is_empty() {
                 self.has_output_ended = self.has_input_ended && flow.trailers.is_none();
                 let data = std::mem::take(&mut flow.buffer);
@@ -138,6 +144,16 @@ impl BodyFilter {
         context.show(direction, Stage::Trailers, |vm, id| {
             vm.on_headers(id, map, count, true)
         });
+    }
+}
+
+impl Drop for BodyFilter {
+    fn drop(&mut self) {
+        self.context
+            .exchange
+            .lock()
+            .flow(self.context.slot, self.direction)
+            .is_open = false;
     }
 }
 

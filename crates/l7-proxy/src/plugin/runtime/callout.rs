@@ -224,6 +224,11 @@ fn request(
     (request.method() != Method::CONNECT).then_some(request)
 }
 
+/// The host in a cluster's name.
+fn default_authority(cluster: &str) -> Option<HeaderValue> {
+    HeaderValue::from_str(cluster.rsplit('|').next()?).ok()
+}
+
 fn http_request(call: &HttpCall<'_>) -> Option<Request<AnyBody>> {
     let mut head = Head::from_pairs(call.headers).ok()?;
     let mut body = body::text(Bytes::copy_from_slice(call.body));
@@ -235,7 +240,10 @@ fn http_request(call: &HttpCall<'_>) -> Option<Request<AnyBody>> {
     }
     let headers = std::mem::take(&mut head.headers);
     let method = Method::from_bytes(head.pseudo(Pseudo::Method)?.as_bytes()).ok()?;
-    let authority = head.pseudo(Pseudo::Authority)?.clone();
+    let authority = match head.pseudo(Pseudo::Authority)? {
+        empty if empty.is_empty() => default_authority(call.cluster)?,
+        authority => authority.clone(),
+    };
     let path = head.pseudo(Pseudo::Path)?.as_bytes();
     request((method, authority, path), headers, body)
 }
@@ -304,7 +312,7 @@ fn grpc_request(call: &GrpcCall<'_>, body: AnyBody) -> Option<Request<AnyBody>> 
         let limit = HeaderValue::try_from(format!("{}m", limit.as_millis())).ok()?;
         headers.insert("grpc-timeout", limit);
     }
-    let host = HeaderValue::from_str(call.cluster.rsplit('|').next()?).ok()?;
+    let host = default_authority(call.cluster)?;
     let path = format!("/{}/{}", call.service, call.method);
     request((Method::POST, host, path.as_bytes()), headers, body)
 }

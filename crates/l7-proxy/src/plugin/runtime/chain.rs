@@ -11,6 +11,7 @@ use std::task::{self, Poll, ready};
 use bytes::Bytes;
 use http_body_util::BodyExt as _;
 use hyper::body::{Body, Frame};
+use l7_rules::attributes::Properties;
 use l7_rules::plugin::{PluginKind, PluginRef};
 use ops::workers::WorkerId;
 use parking_lot::Mutex;
@@ -305,8 +306,20 @@ impl Chain {
 }
 
 impl RequestObserver for Chain {
-    fn on_finished(&self, summary: RequestSummary) {
-        self.update_request(|request| request.summary = Some(summary));
+    fn on_finished(&self, summary: RequestSummary) -> Properties {
+        self.update_request(|request| request.summary = summary);
+        for context in &self.contexts {
+            // A body may outlast the response. The plugin that reads it logs when that ends.
+            let is_reading = self
+                .exchange
+                .lock()
+                .flow(context.slot, Direction::Request)
+                .is_open;
+            if !is_reading {
+                context.log();
+            }
+        }
+        self.exchange.lock().properties.clone()
     }
 }
 

@@ -96,7 +96,7 @@ pub(super) struct Exchange {
     /// The slot of the plugin that last changed a message, which is named if the message is invalid.
     pub(super) last_editor: Option<usize>,
     /// What guests have stored with `proxy_set_property`.
-    pub(super) properties: Vec<(Box<str>, Box<[u8]>)>,
+    pub(super) properties: l7_rules::attributes::Properties,
     /// The first one that has not been handled.
     interrupt: Option<Interrupt>,
     /// Set by the first interrupt: no more of the request's body passes.
@@ -111,6 +111,8 @@ pub(super) struct Slot {
     on_failure: OnFailure,
     /// Set after the plugin has failed, or its context has ended. It no longer affects the stream.
     pub(super) is_bypassed: bool,
+    /// Set from `proxy_on_log` on.
+    pub(super) is_logged: bool,
     /// Set while a network plugin delays the upstream connection.
     pub(super) is_opening: bool,
     /// By direction.
@@ -124,6 +126,8 @@ pub(super) struct Flow {
     pub(super) stage: Option<Stage>,
     /// Set during a callback, and afterwards while the guest pauses.
     pub(super) is_held: bool,
+    /// Set while data has yet to pass the guest.
+    pub(super) is_open: bool,
     pub(super) buffer: Bytes,
     pub(super) trailers: Option<Box<Head>>,
     /// The task that reads this direction's data.
@@ -194,6 +198,7 @@ impl Exchange {
             plugin: Arc::clone(&plugin.name),
             on_failure: plugin.on_failure,
             is_bypassed: false,
+            is_logged: false,
             is_opening: false,
             flows: Default::default(),
         });

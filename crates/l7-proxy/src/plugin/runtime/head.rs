@@ -107,6 +107,10 @@ impl Head {
         value.map(HeaderValue::as_bytes)
     }
 
+    pub(super) fn text(&self, name: &str) -> Option<&str> {
+        str::from_utf8(self.get(name.as_bytes())?).ok()
+    }
+
     /// A pseudo-header has one value, which this replaces.
     pub(super) fn add(&mut self, pair: Pair<'_>) -> Result<(), Status> {
         match parse_pair(pair)? {
@@ -144,5 +148,11 @@ impl Head {
     fn edit_pseudo(&mut self, name: Pseudo, value: Option<HeaderValue>) {
         self.set_pseudo(name, value);
         self.is_pseudo_edited = true;
+    }
+}
+
+impl l7_rules::attributes::Headers for Head {
+    fn pairs(&self) -> Box<dyn Iterator<Item = Pair<'_>> + '_> {
+        Box::new(self.iter())
     }
 }

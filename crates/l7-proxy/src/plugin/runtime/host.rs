@@ -10,17 +10,23 @@ use std::time::Duration;
 use bytes::Bytes;
 use foldhash::HashMap;
 use http::StatusCode;
+use l7_rules::attributes::Source;
 use l7_rules::plugin::PluginKind;
 use ops::workers::WorkerId;
 use parking_lot::MutexGuard;
 use tokio::sync::{Notify, mpsc, watch};
 use tokio::time::Instant;
-use wasm::{GrpcCall, HttpCall, LocalResponse, MapType, Pair, QueueWaker, Status, StreamType};
+use wasm::{
+    ForeignCall, GrpcCall, HttpCall, LocalResponse, MapType, Pair, QueueWaker, Status, StreamType,
+};
 
+use super::Environment;
 use super::callout::{Callouts, Event};
 use super::exchange::{Direction, Exchange, Flow, Interrupt, PluginReply, SharedExchange, Stage};
+use super::foreign::ForeignFunctions;
 use super::head::Head;
-use super::{Environment, properties};
+use super::properties::{RootSource, StreamSource};
+use super::status::UnknownRequests;
 use crate::failure::PluginFault;
 
 /// The names and values that guests may store in one stream.
@@ -36,6 +42,8 @@ pub(super) struct ProxyHost {
     /// The buffer that the guest is reading.
     lent: Bytes,
     pub(super) callouts: Callouts,
+    foreign: ForeignFunctions,
+    unknown: UnknownRequests,
     tick_period: watch::Sender<Option<Duration>>,
     queue_ready: Arc<Notify>,
 }
@@ -58,6 +66,7 @@ impl ProxyHost {
         plugin: &wasm::Plugin,
         environment: Weak<dyn Environment>,
         worker: WorkerId,
+        unknown: UnknownRequests,
     ) -> (Self, HostEvents) {
         let (results, callouts) = mpsc::channel(CALLOUT_QUEUE_EVENTS);
         let host = Self {
@@ -65,6 +74,8 @@ impl ProxyHost {
             environment,
             streams: HashMap::default(),
             lent: Bytes::new(),
+            foreign: ForeignFunctions::default(),
+            unknown,
             tick_period: watch::Sender::new(None),
             queue_ready: Arc::default(),
         };
@@ -100,7 +111,23 @@ impl ProxyHost {
     /// Like [`Self::stream`], unless the stream already goes on without this plugin.
     fn active_stream(&self, context: u32) -> Option<(MutexGuard<'_, Exchange>, usize)> {
         let stream = self.stream(context);
-        stream.filter(|(exchange, slot)| !exchange.slots[*slot].is_bypassed)
+        stream.filter(|(exchange, slot)| {
+            !exchange.slots[*slot].is_bypassed && !exchange.slots[*slot].is_logged
+        })
+    }
+
+    /// What a plugin has set for the stream.
+    fn stored_property(&self, context: u32, path: &[&str]) -> Option<Vec<u8>> {
+        let (exchange, _) = self.stream(context)?;
+        let name = path.join("\0");
+        Some(
+            exchange
+                .properties
+                .iter()
+                .find(|(other, _)| **other == name)?
+                .1
+                .to_vec(),
+        )
     }
 
     fn read_map<T>(
@@ -110,7 +137,7 @@ impl ProxyHost {
         read: impl FnOnce(&Head) -> Result<T, Status>,
     ) -> Result<T, Status> {
         let (mut exchange, slot) = self.stream(context).ok_or(Status::BadArgument)?;
-        let is_finished = exchange.slots[slot].is_bypassed;
+        let is_finished = exchange.slots[slot].is_logged;
         match head(&mut exchange, slot, map) {
             Some(head) => read(head),
             // `proxy_on_log` may ask for maps that the stream never had.
@@ -148,6 +175,20 @@ impl ProxyHost {
             Some(Stage::Data | Stage::Trailers) if is_own_kind => Ok(apply(flow)),
             _ => Err(Status::NotFound),
         }
+    }
+}
+
+/// Calls `read` with the attributes of a stream, or of the root context.
+fn with_attributes<T>(
+    environment: &Weak<dyn Environment>,
+    stream: Option<&(SharedExchange, usize)>,
+    read: impl FnOnce(&dyn Source) -> Result<T, Status>,
+) -> Result<T, Status> {
+    match stream {
+        Some((exchange, slot)) => read(&StreamSource::new(&exchange.lock(), *slot)),
+        None => read(&RootSource {
+            node: environment.upgrade().ok_or(Status::NotFound)?.node(),
+        }),
     }
 }
 
@@ -285,16 +326,42 @@ impl wasm::Host for ProxyHost {
     }
 
     fn property(&mut self, context: u32, path: &[&str], value: &mut Vec<u8>) -> Result<(), Status> {
-        let of_proxy = || properties::of_proxy(self.environment.upgrade()?.local(), path);
-        let of_stream = || properties::of_stream(&self.stream(context)?.0, path);
-        let found = of_stream().or_else(of_proxy).ok_or(Status::NotFound)?;
-        value.extend_from_slice(&found);
+        let found = match attributes::resolve(path) {
+            Some((definition, keys)) => {
+                let get = |source: &dyn Source| {
+                    source
+                        .get(definition.attribute, keys)
+                        .ok_or(Status::NotFound)
+                };
+                let found = with_attributes(&self.environment, self.streams.get(&context), get);
+                Some(found?.encode())
+            }
+            None => {
+                let stored = self.stored_property(context, path);
+                if stored.is_none() && !self.foreign.is_declared(&path.join("\0")) {
+                    // Deeper keys may come from a request.
+                    self.unknown
+                        .report("property", path[..path.len().min(3)].join(".").as_bytes());
+                }
+                stored
+            }
+        };
+        value.extend(found.ok_or(Status::NotFound)?);
         Ok(())
+    }
+
+    fn foreign_function(&mut self, context: u32, call: ForeignCall<'_>) -> Result<(), Status> {
+        with_attributes(&self.environment, self.streams.get(&context), |source| {
+            self.foreign.call(call, source, &self.unknown)
+        })
     }
 
     fn set_property(&mut self, context: u32, path: &[&str], value: &[u8]) -> Result<(), Status> {
         let (mut exchange, _) = self.stream(context).ok_or(Status::NotFound)?;
         let (name, stored) = (path.join("\0"), &mut exchange.properties);
+        if self.foreign.is_read_only(&name) && stored.iter().any(|(other, _)| **other == name) {
+            return Err(Status::BadArgument);
+        }
         let others = stored.iter().filter(|(other, _)| **other != name);
         let used: usize = others.map(|(name, value)| name.len() + value.len()).sum();
         if used + name.len() + value.len() > MAX_PROPERTY_BYTES {

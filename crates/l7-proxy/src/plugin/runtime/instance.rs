@@ -174,6 +174,15 @@ impl Context {
         exchange.fail(self.slot, PluginFault::PauseTimeout, reason);
     }
 
+    /// Calls `proxy_on_log`, once.
+    pub(super) fn log(&self) {
+        let was_logged =
+            std::mem::replace(&mut self.exchange.lock().slots[self.slot].is_logged, true);
+        if !was_logged {
+            self.instance.call(|vm| vm.on_log(self.id));
+        }
+    }
+
     pub(super) fn on_upstream_close(&self) {
         self.instance
             .call(|vm| vm.on_upstream_close(self.id, Peer::Unknown));
@@ -191,16 +200,19 @@ impl Drop for Context {
             }
         };
         let id = self.id;
-        self.instance.call(|vm| {
-            // Envoy's order for each kind.
-            if self.kind == PluginKind::Http {
-                vm.on_log(id)?;
-                vm.on_done(id)?;
-            } else {
+
+        // Envoy's order for each kind.
+        if self.kind == PluginKind::Http {
+            self.log();
+            self.instance.call(|vm| vm.on_done(id));
+        } else {
+            self.instance.call(|vm| {
                 vm.on_downstream_close(id, closed_by)?;
-                vm.on_done(id)?;
-                vm.on_log(id)?;
-            }
+                vm.on_done(id)
+            });
+            self.log();
+        }
+        self.instance.call(|vm| {
             vm.on_delete(id)?;
             vm.host_mut().remove_stream(id);
             Ok(())

@@ -1,7 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! One version of a plugin: a VM on each worker, each with a task that delivers its events and restarts it after a trap.
 
-use std::collections::BTreeMap;
 use std::future::pending;
 use std::pin::pin;
 use std::sync::{Arc, Weak};
@@ -20,8 +19,9 @@ use super::callout::Event;
 use super::cpu_share::{CpuShare, Work, WorkerShare};
 use super::host::{HostEvents, ProxyHost};
 use super::instance::{Instance, VmHandle, VmState};
+use super::status::{PluginStatus, UnknownRequests};
 use crate::failure::PluginFault;
-use crate::plugin::{PluginState, Plugins};
+use crate::plugin::{PluginHealth, PluginState, Plugins};
 use crate::telemetry::Recorder;
 
 /// How long a request or connection waits for a plugin's first version.
@@ -52,19 +52,6 @@ const SHUTDOWN_TIMEOUT: Duration = Duration::from_secs(10);
 pub struct RunningPlugin {
     per_worker: Arc<[VmHandle]>,
     status: watch::Sender<PluginStatus>,
-}
-
-/// The health of a plugin's VMs.
-#[derive(Debug, Clone, Default, PartialEq, Eq)]
-pub struct PluginStatus {
-    /// The workers whose VM has failed and is not running again yet.
-    pub failed_vms: usize,
-    pub restarts: u64,
-    pub last_failure: Option<String>,
-    /// The delay and its cause, for each worker whose restart is delayed.
-    backoffs: BTreeMap<usize, Arc<str>>,
-    /// The cause, for each worker on which it waits for its namespace's share of the CPU.
-    throttled: BTreeMap<usize, Arc<str>>,
 }
 
 impl RunningPlugin {
@@ -106,20 +93,16 @@ impl RunningPlugin {
         self.status.borrow().clone()
     }
 
-    /// Why a worker's VM or its restart is delayed, or `None` if none is. Waits until that differs from `known`.
-    pub async fn next_backoff(&self, known: Option<&str>) -> Option<Arc<str>> {
-        let first = |status: &PluginStatus| {
-            status
-                .backoffs
-                .values()
-                .chain(status.throttled.values())
-                .next()
-                .cloned()
-        };
-        let mut status = self.status.subscribe();
-        let changed = status.wait_for(|status| first(status).as_deref() != known);
+    /// Waits until its health differs from `known`.
+    pub async fn next_health(&self, known: &PluginHealth) -> PluginHealth {
         // Cannot fail: `self` has a sender.
-        first(&*changed.await.ok()?)
+        drop(
+            self.status
+                .subscribe()
+                .wait_for(|status| status.health() != *known)
+                .await,
+        );
+        self.status.borrow().health()
     }
 }
 
@@ -207,7 +190,13 @@ struct Supervisor {
 
 impl Supervisor {
     fn start_vm(&self) -> Result<(Arc<Instance>, HostEvents), LoadError> {
-        let (host, events) = ProxyHost::new(&self.plugin, self.environment.clone(), self.worker);
+        let unknown = UnknownRequests {
+            plugin: self.plugin.name().into(),
+            recorder: Arc::clone(&self.recorder),
+            status: self.status.clone(),
+        };
+        let (host, events) =
+            ProxyHost::new(&self.plugin, self.environment.clone(), self.worker, unknown);
         let started_at = Instant::now();
         let vm = Vm::start(&self.plugin, host);
         *self.start_time.lock() = started_at.elapsed();

@@ -16,8 +16,8 @@ use l7_rules::authz::ext_authz::{
     ExtAuthzConfig, HeaderMutations, MAX_RESPONSE_BYTES, OnError,
 };
 use l7_rules::authz::rbac::{CustomMatch, Decision, RuleRef, Verdict};
+use l7_rules::cluster::{ClusterError, ClusterName};
 use l7_rules::route::{self, Protocol, RouteAction};
-use l7_rules::traffic::TrafficPolicy;
 use l7_rules::traffic::retry::RetryPolicy;
 use l7_rules::traffic::timeouts::Timeouts;
 use spiffe::SpiffeId;
@@ -26,7 +26,6 @@ use tokio::time::timeout;
 use super::{Filter, FilterRequest, FilterState};
 use crate::body;
 use crate::body::RequestBody;
-use crate::destination::Destination;
 use crate::downstream::DownstreamConnection;
 use crate::failure::{Failure, Flag};
 use crate::policy::EffectivePolicies;
@@ -52,6 +51,8 @@ enum CheckFailure {
     Timeout(Duration),
     #[error("{0}")]
     UnknownService(String),
+    #[error("{0}")]
+    Cluster(#[from] ClusterError),
     #[error("the response is incomplete or larger than {MAX_RESPONSE_BYTES} bytes: {0}")]
     Body(body::Error),
 }
@@ -379,7 +380,7 @@ impl RequestContext<'_> {
             pin: None,
             hash_key: None,
         };
-        let version = forwarder.target.version(http::Version::HTTP_11, None);
+        let version = forwarder.target.own_version();
         let request = OutgoingHead {
             method: call.method,
             path: call.path,
@@ -428,27 +429,26 @@ impl RequestContext<'_> {
             },
             (None, namespace) => Err(format!("unknown service {namespace}/{host}")),
         };
-        let policy = callee.destination.map_or_else(
-            || Arc::new(TrafficPolicy::default()),
-            |to| Arc::clone(&to.policy),
-        );
-        let destination = Destination::Routed {
-            service: Arc::clone(service.map_err(CheckFailure::UnknownService)?),
+        let service = service.map_err(CheckFailure::UnknownService)?;
+
+        let name = ClusterName {
+            host,
             port: config.port,
-            policy: Arc::clone(&policy),
-            caller: None,
-            consumer: None,
+            subset: "",
         };
-        Ok(UpstreamTarget {
-            host: None,
-            dest_state: proxy.endpoints.destination_state(&destination),
-            destination,
-            protocol: match callee.destination.map(|to| to.protocol) {
-                _ if config.is_grpc() => Protocol::Grpc,
-                Some(Protocol::Http2) => Protocol::Http2,
-                _ => Protocol::Http1,
-            },
-            policy,
-        })
+        let mut to = match callee.destination {
+            Some(to) => to.clone(),
+            None => xds.cluster(service, name, &proxy.local.namespace)?,
+        };
+        to.protocol = match to.protocol {
+            _ if config.is_grpc() => Protocol::Grpc,
+            Protocol::Http2 => Protocol::Http2,
+            _ => Protocol::Http1,
+        };
+        Ok(UpstreamTarget::for_own_request(
+            &proxy.endpoints,
+            service,
+            &to,
+        ))
     }
 }

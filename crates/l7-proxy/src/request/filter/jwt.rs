@@ -29,6 +29,10 @@ impl Filter for JwtFilter {
             );
             LocalReply::unauthorized(error, &realm)
         })?;
+        if let Some(progress) = &mut ctx.record.progress {
+            progress.claims = request.jwt.as_ref().map(|jwt| jwt.claims.clone().into());
+            ctx.record.record_edited_request(&request.head.headers);
+        }
         request.body.forbid_trailers(policies.claim_headers());
         Ok(())
     }

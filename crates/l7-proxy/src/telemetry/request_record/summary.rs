@@ -1,26 +1,22 @@
 // SPDX-License-Identifier: Apache-2.0
 //! A request's outcome, for the plugins that take part in it.
 
-use std::net::SocketAddr;
-use std::sync::Arc;
 use std::time::Duration;
 
-use spiffe::SpiffeId;
+use l7_rules::attributes::{Progress, Properties};
 
 use super::RequestRecord;
 use crate::failure::Flag;
 
 /// What is known of a request's outcome so far.
 pub(crate) struct RequestSummary {
+    /// 0 before there is a response.
     pub(crate) code: u16,
     pub(crate) grpc_status: Option<u8>,
     pub(crate) flag: Flag,
     /// The reason for a local reply or a failure.
     pub(crate) reason: Option<Box<str>>,
-    pub(crate) route: Option<Arc<str>>,
-    pub(crate) upstream: Option<SocketAddr>,
-    pub(crate) upstream_identity: Option<SpiffeId>,
-    pub(crate) attempts: u32,
+    pub(crate) progress: Progress,
     /// The bytes of the response body.
     pub(crate) sent: u64,
     /// Set once the request has ended.
@@ -29,7 +25,8 @@ pub(crate) struct RequestSummary {
 
 /// Lives as long as a request's record, and learns its outcome.
 pub(crate) trait RequestObserver: Send + Sync {
-    fn on_finished(&self, summary: RequestSummary);
+    /// Returns what the plugins have set.
+    fn on_finished(&self, summary: RequestSummary) -> Properties;
 }
 
 impl RequestRecord {
@@ -44,10 +41,7 @@ impl RequestRecord {
             grpc_status: self.key.grpc_status,
             flag: flag.unwrap_or(Flag::None),
             reason,
-            route: self.route.clone(),
-            upstream: self.upstream,
-            upstream_identity: self.key.labels.destination.principal.clone(),
-            attempts: self.attempts,
+            progress: self.progress.as_deref().cloned().unwrap_or_default(),
             sent: self.sent,
             duration: None,
         }
@@ -55,12 +49,15 @@ impl RequestRecord {
 
     pub(super) fn notify_observer(&mut self, flag: Flag, error: Option<&str>, duration: Duration) {
         if let Some(observer) = self.observer.take() {
-            observer.on_finished(RequestSummary {
+            let properties = observer.on_finished(RequestSummary {
                 flag,
                 reason: error.map(Into::into),
                 duration: Some(duration),
                 ..self.summary()
             });
+            if let Some(telemetry) = &mut self.telemetry {
+                telemetry.properties = properties;
+            }
         }
     }
 }

@@ -5,7 +5,8 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
 use http::HeaderMap;
-use l7_rules::telemetry::{CapturedHeaders, EvaluatedOverrides, Telemetry, TelemetryAttrs};
+use l7_rules::attributes::{Connection, Properties, Stream};
+use l7_rules::telemetry::{CapturedHeaders, EvaluatedOverrides, Telemetry};
 
 use super::RequestRecord;
 use crate::failure::Flag;
@@ -19,6 +20,8 @@ pub(super) struct RequestTelemetry {
     span: Option<Span>,
     /// The request and response headers that the configuration refers to.
     headers: [CapturedHeaders; 2],
+    connection: Arc<Connection>,
+    pub(super) properties: Properties,
 }
 
 impl RequestTelemetry {
@@ -29,7 +32,13 @@ impl RequestTelemetry {
 
 impl RequestRecord {
     /// Applies a Telemetry configuration to the request. If tracing is enabled, continues its trace or starts one.
-    pub(crate) fn set_telemetry(&mut self, telemetry: &Arc<Telemetry>, headers: &HeaderMap) {
+    pub(crate) fn set_telemetry(
+        &mut self,
+        telemetry: &Arc<Telemetry>,
+        connection: &Arc<Connection>,
+        headers: &HeaderMap,
+    ) {
+        self.progress.get_or_insert_default();
         let span = telemetry.tracing.as_ref().map(|tracing| {
             let sample = || rand::random_range(0..1_000_000);
             Span::start(headers, tracing.sampled_per_million, sample, rand::random)
@@ -41,7 +50,16 @@ impl RequestRecord {
                 CapturedHeaders::default(),
             ],
             telemetry: Arc::clone(telemetry),
+            connection: Arc::clone(connection),
+            properties: Properties::new(),
         }));
+    }
+
+    /// Shows telemetry the request's headers after a filter has changed them.
+    pub(crate) fn record_edited_request(&mut self, headers: &HeaderMap) {
+        if let Some(state) = &mut self.telemetry {
+            state.headers[0] = state.telemetry.capture_request_headers(headers);
+        }
     }
 
     /// Writes the trace context into the upstream request's headers.
@@ -74,17 +92,17 @@ impl RequestRecord {
     ) -> Option<EvaluatedOverrides> {
         let state = self.telemetry.as_ref()?;
         let overrides = state.telemetry.metrics.as_ref()?;
-        let attrs = self.attributes(state, flag, error, duration);
+        let attrs = self.attributes(flag, error, duration)?;
         Some(EvaluatedOverrides::evaluate(overrides, &attrs))
     }
 
     /// Writes the access logs and exports the span.
     pub(super) fn report(&self, flag: Flag, error: Option<&str>, duration: Duration) {
         let default_log = || self.log(flag, error, duration);
-        let Some(state) = &self.telemetry else {
+        let (Some(state), Some(attrs)) = (&self.telemetry, self.attributes(flag, error, duration))
+        else {
             return default_log();
         };
-        let attrs = self.attributes(state, flag, error, duration);
         let span = state.span.as_ref();
         self.recorder
             .write_access_logs(&state.telemetry, &attrs, span, flag, default_log);
@@ -100,24 +118,25 @@ impl RequestRecord {
 
     fn attributes<'e>(
         &'e self,
-        state: &'e RequestTelemetry,
         flag: Flag,
         error: Option<&'e str>,
         duration: Duration,
-    ) -> TelemetryAttrs<'e> {
+    ) -> Option<Stream<'e>> {
+        let state = self.telemetry.as_ref()?;
         let [request_headers, response_headers] = &state.headers;
-        TelemetryAttrs {
+        Some(Stream {
+            properties: Some(&state.properties),
             started: SystemTime::now()
                 .checked_sub(duration)
                 .unwrap_or(UNIX_EPOCH),
-            duration,
-            scheme: self.conn.scheme,
+            duration: Some(duration),
+            scheme: Some(self.conn.scheme),
             method: Some(self.method.as_str()),
             path: Some(&self.path),
             authority: Some(&self.authority),
             version: Some(self.version),
-            request_headers,
-            response_headers,
+            request_headers: Some(request_headers),
+            response_headers: Some(response_headers),
             request_id: self.request_id.as_deref(),
             user_agent: self.user_agent.as_deref(),
             bytes_received: self.received.bytes(),
@@ -126,12 +145,10 @@ impl RequestRecord {
             grpc_status: self.key.grpc_status,
             flags: flag.as_str(),
             error,
-            source: self.conn.source,
-            identity: self.conn.principal().unwrap_or_default(),
-            connect_authority: &self.conn.authority,
-            endpoint: self.upstream,
+            flag_bits: flag.envoy_bit(),
             service: self.key.labels.service_host(),
-            route: self.route.as_deref(),
-        }
+            rule: self.route.as_deref(),
+            ..Stream::new(&state.connection, self.progress.as_ref()?)
+        })
     }
 }

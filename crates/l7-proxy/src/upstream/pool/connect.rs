@@ -69,10 +69,7 @@ impl ConnectPermit {
 
     async fn handshake(
         &self,
-        Connected {
-            stream,
-            behind_gateway,
-        }: Connected,
+        connected: Connected,
         (dest_state, settings, permit): (Arc<DestinationState>, ConnectionSettings, BreakerPermit),
     ) -> Result<PooledConnection, Failure> {
         let meta = ConnectionMeta {
@@ -80,7 +77,8 @@ impl ConnectPermit {
             settings,
             // The request that the connection is opened for.
             requests: 1,
-            behind_gateway,
+            socket: connected.socket(),
+            behind_gateway: connected.behind_gateway,
         };
         let address = self.key.address;
         let to_failure = |error: hyper::Error| Failure::Http {
@@ -88,7 +86,7 @@ impl ConnectPermit {
             error: error.to_string().into(),
         };
         let headers = self.pool.0.lock().headers;
-        let io = TokioIo::new(stream);
+        let io = TokioIo::new(connected.stream);
         let sender = match self.key.version {
             HttpVersion::Http1 => {
                 let mut builder = http1::Builder::new();

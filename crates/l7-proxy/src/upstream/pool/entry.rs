@@ -74,6 +74,7 @@ pub(super) struct ConnectionMeta {
     pub(super) requests: u32,
     /// The peer that answered behind a network gateway.
     pub(super) behind_gateway: Option<Arc<WorkloadLabels>>,
+    pub(super) socket: Option<Arc<l7_rules::attributes::UpstreamSocket>>,
 }
 
 impl ConnectionMeta {

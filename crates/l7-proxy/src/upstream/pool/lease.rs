@@ -56,6 +56,10 @@ impl Lease {
         self.connection.meta.behind_gateway.as_deref()
     }
 
+    pub(crate) fn socket(&self) -> Option<&Arc<l7_rules::attributes::UpstreamSocket>> {
+        self.connection.meta.socket.as_ref()
+    }
+
     /// Sends a request and waits for the response headers.
     ///
     /// # Errors

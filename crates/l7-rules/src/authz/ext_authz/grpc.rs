@@ -17,7 +17,7 @@ use super::{
     CheckCall, CheckError, CheckInput, CheckPeer, CheckResult, DeniedResponse, ExtAuthzConfig,
     HeaderMutations, PARTIAL_BODY,
 };
-use crate::telemetry::format::version_name;
+use crate::attributes::version_name;
 use crate::validate::path;
 
 const CHECK_PATH: &str = "/envoy.service.auth.v3.Authorization/Check";

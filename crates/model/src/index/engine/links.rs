@@ -51,6 +51,17 @@ impl<K: Ord + Hash + Clone, V: Ord + Clone> Links<K, V> {
         self.values.contains_key(key)
     }
 
+    /// Whether any value has both keys.
+    pub(crate) fn has_common_value(&self, keys: [&K; 2]) -> bool {
+        let [first, second] = keys.map(|key| {
+            self.tracker.read(Part::Key(key));
+            self.values.get(key)
+        });
+        first
+            .zip(second)
+            .is_some_and(|(first, second)| !first.is_disjoint(second))
+    }
+
     /// The keys that have a value, in order.
     pub(crate) fn keys(&self) -> impl Iterator<Item = &K> {
         self.tracker.read(ALL);

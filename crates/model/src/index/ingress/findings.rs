@@ -9,14 +9,14 @@ use proto::waypoint as wire;
 use proto::waypoint::listener::Kind as Protocol;
 
 use super::listeners::Owner;
+use super::policies::authorizations_in_scope;
 use super::references::uncovered_hostname;
 use super::workload::GatewayWorkload;
 use crate::index::findings::{Findings, add_finding};
 use crate::index::mesh_config::discovers;
-use crate::index::policy::targets::policy_namespaces;
 use crate::index::state::State;
 use crate::input::gateway_api::listener::Listener;
-use crate::input::istio::target_refs::{Target, TargetKey};
+use crate::input::istio::target_refs::TargetKey;
 use crate::input::kubernetes::service::TargetPort;
 use crate::object::{NamespacedName, Problem};
 
@@ -168,26 +168,15 @@ pub(crate) fn check_deny_rules(state: &State, gateway: &NamespacedName, findings
         .gateways
         .get(gateway)
         .map(|found| &found.class);
-    let names_gateway = |target: &Target| match &target.key {
-        Ok(TargetKey::Gateway(name)) => name == gateway,
-        Ok(TargetKey::GatewayClass(name)) => Some(name) == class,
-        _ => false,
-    };
-
-    let all = state.policy.authorizations.objects();
-    let workloads = &state.ingress.workloads;
-    let namespaces = policy_namespaces(state, &gateway.namespace);
-    let policies = namespaces.flat_map(|namespace| all.in_namespace(namespace));
-
-    let applied = policies.filter_map(|(_, policy)| {
-        if policy.targets.iter().any(names_gateway) {
-            policy.for_waypoints.as_ref()
-        } else if workloads.is_in_scope(Some(&policy.scope), gateway) {
-            policy.for_gateways.as_ref()
-        } else {
-            None
-        }
-    });
+    let mut targets = vec![TargetKey::Gateway(gateway.clone())];
+    targets.extend(class.cloned().map(TargetKey::GatewayClass));
+    let all = &state.policy.authorizations;
+    let targeting =
+        BTreeSet::from_iter(targets.iter().flat_map(|target| all.by_target.get(target)));
+    let applied = targeting
+        .into_iter()
+        .filter_map(|name| all.get(name)?.for_waypoints.as_ref())
+        .chain(authorizations_in_scope(state, gateway));
 
     let denies =
         |policy: &&wire::Policy| policy.action() == wire::PolicyAction::Deny && !policy.dry_run;

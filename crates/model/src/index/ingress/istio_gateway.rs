@@ -6,21 +6,35 @@ use kinds::{Kind, ObjectKey};
 use super::policies::served_by;
 use crate::index::consent::permit_istio_gateway;
 use crate::index::derived::Derived;
-use crate::index::engine::{Derivation, Table};
+use crate::index::engine::{Derivation, ScopeIndex, ScopeKey, Table};
 use crate::index::state::{Change, Component, State};
 use crate::input::istio::gateway::{self, IstioGateway};
-use crate::object::{NamespacedName, Problem};
+use crate::object::{Labels, NamespacedName, Problem};
 use crate::status::{GATEWAY_ACCEPTED, Verdict, condition, summarize};
 
 /// Istio's Gateways as written.
 #[derive(Debug, Default)]
 pub(crate) struct IstioGateways {
     objects: Table<NamespacedName, IstioGateway>,
+    scopes: ScopeIndex<NamespacedName>,
+    /// The same, by the namespace of the object.
+    pub(super) own_scopes: ScopeIndex<NamespacedName>,
 }
 
 impl IstioGateways {
     pub(crate) fn objects(&self) -> &Table<NamespacedName, IstioGateway> {
         &self.objects
+    }
+
+    /// Those whose selector matches a gateway, in any order.
+    pub(crate) fn selecting(
+        &self,
+        label_sets: &[&Labels],
+    ) -> Vec<(&NamespacedName, &IstioGateway)> {
+        let names = self.scopes.selecting(ScopeKey::ANY_NAMESPACE, label_sets);
+        names
+            .filter_map(|name| self.objects.get_key_value(name))
+            .collect()
     }
 }
 
@@ -29,6 +43,11 @@ impl Component for IstioGateways {
 
     fn apply(&mut self, change: &mut Change<'_>) {
         let after = change.parse(gateway::parse);
+        let selector = after.as_ref().map(|gateway| &gateway.selector);
+        self.scopes
+            .set(change.name, ScopeKey::ANY_NAMESPACE, selector, change.work);
+        self.own_scopes
+            .set(change.name, &change.name.namespace, selector, change.work);
         self.objects.set(change.name, after, change.work);
         change.work.ensure(IstioGatewayStatus(change.name.clone()));
     }
@@ -51,11 +70,14 @@ impl Derivation for IstioGatewayStatus {
         let mut serving = Vec::new();
         let mut forbidden = Vec::new();
         let mut problems = Vec::new();
-        for (gateway, workload) in state.ingress.workloads.all().iter() {
+        let workloads = &state.ingress.workloads;
+        let selected = workloads.selected(ScopeKey::ANY_NAMESPACE, &object.selector);
+        for (gateway, workload) in selected
+            .into_iter()
+            .filter_map(|name| workloads.all().get_key_value(name))
+        {
             let Some(servers) = workload.listeners.objects.get(&self.0) else {
-                if workload.is_selected_by(&object.selector)
-                    && let Err(reason) = permit_istio_gateway(state, &self.0, gateway)
-                {
+                if let Err(reason) = permit_istio_gateway(state, &self.0, gateway) {
                     forbidden.push(format!("does not apply to {gateway}: {reason}"));
                 }
                 continue;

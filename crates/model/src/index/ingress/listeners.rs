@@ -179,12 +179,15 @@ impl<'a> Builder<'a> {
         for (name, set) in sets {
             let allowed = self.spec.set_namespaces.as_ref();
             let mut listeners = Vec::new();
-            let accepted = if !allowed
-                .is_some_and(|allowed| admits(state, allowed, gateway, &name.namespace))
-            {
+            let is_allowed =
+                allowed.is_some_and(|allowed| admits(state, allowed, gateway, &name.namespace));
+            let accepted = if !is_allowed {
                 let message =
                     format!("the allowedListeners of Gateway {gateway} exclude this namespace");
                 condition(ACCEPTED, Verdict::False, "NotAllowed", message)
+            } else if set.has_mistaken_parent {
+                let message = format!("spec.parentRef: is no valid reference to Gateway {gateway}");
+                condition(ACCEPTED, Verdict::False, "Invalid", message)
             } else if !holds(&self.resolved.status.conditions, ACCEPTED) {
                 let message = format!("Gateway {gateway} is not accepted");
                 condition(ACCEPTED, Verdict::False, "ParentNotAccepted", message)
@@ -198,6 +201,11 @@ impl<'a> Builder<'a> {
                 });
                 accepted(&set.listeners, &listeners, PROGRAMMED)
             };
+
+            // Without consent, another namespace could close the hosts of a wildcard in this way.
+            if listeners.is_empty() && (is_allowed || name.namespace == gateway.namespace) {
+                self.resolved.held_hosts.extend(set.protected_hosts());
+            }
 
             let programmed = match accepted.verdict {
                 Verdict::True => unless(PROGRAMMED, None),

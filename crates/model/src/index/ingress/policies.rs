@@ -2,8 +2,12 @@
 //! The policies without `targetRefs` that apply to an ingress gateway. Unlike a waypoint, a gateway honours those that
 //! select its pods, its namespace or the whole mesh.
 
+use std::collections::BTreeSet;
+use std::hash::Hash;
+
 use proto::waypoint as wire;
 
+use crate::index::engine::{ScopeIndex, ScopeKey};
 use crate::index::policy::request_policies::RequestPolicies;
 use crate::index::policy::targets::{policy_namespaces, selected_by_policy};
 use crate::index::state::State;
@@ -17,14 +21,40 @@ pub(crate) fn gateways_in_scope<'s>(
     namespace: &str,
     scope: Option<&WorkloadScope>,
 ) -> Vec<&'s NamespacedName> {
-    let workloads = &state.ingress.workloads;
-    let mut gateways: Vec<_> = match scope {
-        None => Vec::new(),
-        Some(_) if namespace == state.root_namespace() => workloads.names().collect(),
-        Some(_) => workloads.names_in(namespace).collect(),
+    let namespace = if namespace == state.root_namespace() {
+        ScopeKey::ANY_NAMESPACE
+    } else {
+        namespace
     };
-    gateways.retain(|gateway| workloads.is_in_scope(scope, gateway));
-    gateways
+    scope.map_or_else(Vec::new, |scope| {
+        state.ingress.workloads.selected(namespace, scope.labels())
+    })
+}
+
+/// The objects of the root namespace, and then of the gateway's own, that select it.
+pub(crate) fn selecting_gateway<'s, V: Ord + Hash + Clone + 'static>(
+    state: &State,
+    scopes: &'s ScopeIndex<V>,
+    gateway: &NamespacedName,
+) -> std::vec::IntoIter<&'s V> {
+    let label_sets = Vec::from_iter(state.ingress.workloads.label_sets(gateway));
+    let mut objects = Vec::new();
+    for namespace in policy_namespaces(state, &gateway.namespace) {
+        objects.extend(BTreeSet::from_iter(
+            scopes.selecting(namespace, &label_sets),
+        ));
+    }
+    objects.into_iter()
+}
+
+/// The AuthorizationPolicies without `targetRefs` that apply to a gateway.
+pub(super) fn authorizations_in_scope<'s>(
+    state: &'s State,
+    gateway: &NamespacedName,
+) -> impl Iterator<Item = &'s wire::Policy> {
+    let all = &state.policy.authorizations;
+    selecting_gateway(state, &all.gateway_scopes, gateway)
+        .filter_map(|name| all.get(name)?.for_gateways.as_ref())
 }
 
 /// Whether a policy's selector matches gateway pods and no others, so that it does not matter what ztunnel can enforce
@@ -57,25 +87,16 @@ pub(crate) fn add_gateway_policies<'s>(
     // Outside clients have no identity to trust.
     message.trusted_gateways.clear();
 
-    let authentications = &state.policy.authentications;
-    for namespace in policy_namespaces(state, &gateway.namespace) {
-        for (_, policy) in state
-            .policy
-            .authorizations
-            .objects()
-            .in_namespace(namespace)
-        {
-            if workloads.is_in_scope(Some(&policy.scope), gateway) {
-                policies.authorization.extend(&policy.for_gateways);
-            }
-        }
+    policies
+        .authorization
+        .extend(authorizations_in_scope(state, gateway));
 
-        for (_, authentication) in authentications.objects().in_namespace(namespace) {
-            if workloads.is_in_scope(authentication.scope.as_ref(), gateway) {
-                policies.authorization.extend(&authentication.deny_policy);
-                policies.jwt.add(authentication);
-            }
-        }
+    let all = &state.policy.authentications;
+    for authentication in
+        selecting_gateway(state, &all.gateway_scopes, gateway).filter_map(|name| all.get(name))
+    {
+        policies.authorization.extend(&authentication.deny_policy);
+        policies.jwt.add(authentication);
     }
 }
 

@@ -15,18 +15,22 @@ use super::kubernetes::listeners::{HostClaims, IngressPlanner, serves_ingresses}
 use super::listeners::ResolvedGateway;
 use crate::index::budget::Charges;
 use crate::index::consent::permit_istio_gateway;
-use crate::index::engine::{Links, Table, Work};
-use crate::index::findings::Findings;
+use crate::index::engine::{Links, ScopeKey, Table, Work};
+use crate::index::findings::{Findings, add_finding};
 use crate::index::state::{Change, Component, State};
 use crate::input::gateway_api::names::label_value;
-use crate::input::istio::selector::WorkloadScope;
 use crate::input::istio::topology::Topology;
 use crate::input::kubernetes::pod::{self, Pod, PodPhase};
-use crate::object::{Labels, NamespacedName, selects};
+use crate::object::{Labels, NamespacedName, Problem, selects};
 use crate::wellknown;
 
 /// Begins the name of a gateway that has no Gateway object. No object's name has a colon.
 const WORKLOAD_PREFIX: &str = "workload:";
+
+/// Each gateway reads every object that selects it. So a namespace may have many gateways, or many objects that select each
+/// one, but not both.
+const MANY_GATEWAYS: usize = 32;
+const MAX_SELECTING_OBJECTS: usize = 64;
 
 /// The pods of each ingress gateway, and what is derived from them.
 #[derive(Debug, Default)]
@@ -36,6 +40,8 @@ pub(crate) struct GatewayWorkloads {
     workloads: Table<NamespacedName, GatewayWorkload>,
     /// The labels of each workload again. Policies read these, and so do not depend on listeners.
     labels: Table<NamespacedName, LabelSets>,
+    by_namespace: Links<Arc<str>, NamespacedName>,
+    by_label: Links<ScopeKey, NamespacedName>,
     /// The gateways that each Istio Gateway configures.
     by_istio_gateway: Links<NamespacedName, NamespacedName>,
     /// The gateways that have each Ingress.
@@ -83,14 +89,6 @@ impl GatewayWorkloads {
         self.labels.contains_key(gateway)
     }
 
-    pub(crate) fn names(&self) -> impl Iterator<Item = &NamespacedName> {
-        self.labels.keys()
-    }
-
-    pub(crate) fn names_in(&self, namespace: &str) -> impl Iterator<Item = &NamespacedName> {
-        self.labels.in_namespace(namespace).map(|(name, _)| name)
-    }
-
     pub(crate) fn pods_of(
         &self,
         gateway: &NamespacedName,
@@ -111,23 +109,31 @@ impl GatewayWorkloads {
 
     /// Whether a selector in the gateway's namespace or the root namespace matches it.
     pub(crate) fn is_selected(&self, selector: &Labels, gateway: &NamespacedName) -> bool {
+        self.label_sets(gateway)
+            .any(|labels| selects(selector, labels))
+    }
+
+    pub(crate) fn label_sets(&self, gateway: &NamespacedName) -> impl Iterator<Item = &Labels> {
         self.labels
             .get(gateway)
             .into_iter()
             .flatten()
-            .any(|labels| selects(selector, labels))
+            .map(|labels| &**labels)
     }
 
-    pub(crate) fn is_in_scope(
-        &self,
-        scope: Option<&WorkloadScope>,
-        gateway: &NamespacedName,
-    ) -> bool {
-        scope.is_some_and(|scope| {
-            scope
-                .selector()
-                .is_none_or(|selector| self.is_selected(selector, gateway))
-        })
+    /// The gateways of a namespace, or of [`ScopeKey::ANY_NAMESPACE`], that a selector matches.
+    pub(crate) fn selected(&self, namespace: &str, selector: &Labels) -> Vec<&NamespacedName> {
+        let candidates = self
+            .by_label
+            .get(&ScopeKey::rarest(&self.by_label, namespace, selector));
+        candidates
+            .filter(|gateway| selector.is_empty() || self.is_selected(selector, gateway))
+            .collect()
+    }
+
+    /// Whether a gateway is over [`MAX_SELECTING_OBJECTS`]. It then has no labels, so that no object selects it.
+    pub(crate) fn is_refused(&self, gateway: &NamespacedName) -> bool {
+        self.labels.get(gateway).is_some_and(BTreeSet::is_empty)
     }
 
     /// The Secrets that Istio Gateways refer to, by the namespace of the Istio Gateway.
@@ -148,6 +154,18 @@ impl GatewayWorkloads {
             after.as_ref().map(|workload| workload.labels.clone()),
             work,
         );
+        let mut keys = Vec::new();
+        for labels in after.iter().flat_map(|workload| &workload.labels) {
+            keys.extend(ScopeKey::all_of(&gateway.namespace, labels));
+            keys.extend(ScopeKey::all_of(ScopeKey::ANY_NAMESPACE, labels));
+        }
+        self.by_label.set(gateway, keys, work);
+        self.by_namespace.set(
+            gateway,
+            after.as_ref().map(|_| gateway.namespace.clone()),
+            work,
+        );
+
         let objects = after
             .iter()
             .flat_map(|workload| workload.listeners.objects.keys());
@@ -179,6 +197,16 @@ impl Component for GatewayWorkloads {
 
     fn check(&self, state: &State, findings: &mut Findings) {
         for (gateway, workload) in self.workloads.iter() {
+            if self.is_refused(gateway) {
+                let reason = format!(
+                    "its proxies refuse all traffic: in a namespace with more than {MANY_GATEWAYS} gateways, at most {MAX_SELECTING_OBJECTS} Istio Gateways, policies and plugins may select each one"
+                );
+                add_finding(
+                    findings,
+                    gateway.key(Kind::Gateway),
+                    Problem::new("metadata.namespace", reason),
+                );
+            }
             check_deny_rules(state, gateway, findings);
             check_servers(state, gateway, workload, findings);
         }
@@ -255,11 +283,12 @@ pub(crate) fn gateway_workload(
         listeners: Listeners::default(),
     };
 
-    let objects = state.ingress.istio_gateways.objects().iter();
-    let mut objects: Vec<_> = objects
-        .filter(|(_, object)| workload.is_selected_by(&object.selector))
-        .filter(|(object, _)| permit_istio_gateway(state, object, name).is_ok())
-        .collect();
+    let label_sets = Vec::from_iter(workload.labels.iter().map(|labels| &**labels));
+    if is_selected_by_too_many(state, &name.namespace, &label_sets) {
+        return GatewayWorkload::default();
+    }
+    let mut objects = state.ingress.istio_gateways.selecting(&label_sets);
+    objects.retain(|(object, _)| permit_istio_gateway(state, object, name).is_ok());
 
     // A host has no age of its own, so only this order lets the operator keep one from the edit of an older Gateway.
     let is_tenants = |object: &NamespacedName| !is_trusted(state, name, &object.namespace);
@@ -296,4 +325,28 @@ pub(crate) fn gateway_workload(
     workload.listeners = planner.finish();
     workload.listeners.ingresses = ingress_planner.finish();
     workload
+}
+
+/// Only the namespace's own objects count, so that no other can have its gateways refused.
+fn is_selected_by_too_many(state: &State, namespace: &str, label_sets: &[&Labels]) -> bool {
+    if state.settings.consent().is_operator(namespace) {
+        return false;
+    }
+    let scopes = [
+        &state.ingress.istio_gateways.own_scopes,
+        &state.policy.authorizations.gateway_scopes,
+        &state.policy.authentications.gateway_scopes,
+        &state.policy.telemetries.gateway_scopes,
+    ];
+    let plugins = state
+        .plugins
+        .objects
+        .gateway_scopes
+        .selecting(namespace, label_sets);
+    let mut selecting = scopes
+        .into_iter()
+        .flat_map(|scopes| scopes.selecting(namespace, label_sets))
+        .chain(plugins.map(|id| &id.name));
+    selecting.nth(MAX_SELECTING_OBJECTS).is_some()
+        && state.ingress.workloads.by_namespace.get(namespace).len() > MANY_GATEWAYS
 }

@@ -8,7 +8,7 @@ use proto::waypoint as wire;
 use proto::waypoint::plugin_reference::Phase;
 
 use super::plugin::MAX_PLUGINS_PER_TARGET;
-use crate::index::policy::targets::policy_namespaces;
+use crate::index::ingress::policies::selecting_gateway;
 use crate::index::state::State;
 use crate::input::istio::target_refs::TargetKey;
 use crate::input::istio::wasm_plugin::{Plugin, PluginId};
@@ -54,14 +54,9 @@ pub(crate) fn plugins_for_all_traffic(state: &State, gateway: &NamespacedName) -
         return plugins_at_waypoint(state, None, gateway);
     }
     let mut found = targeting(state, None, gateway);
-    for namespace in policy_namespaces(state, &gateway.namespace) {
-        let candidates = state.plugins.objects.in_namespace(namespace);
-        found.plugins.extend(candidates.filter(|(_, plugin)| {
-            state
-                .ingress
-                .workloads
-                .is_in_scope(plugin.scope.as_ref(), gateway)
-        }));
+    let all = &state.plugins.objects;
+    for id in selecting_gateway(state, &all.gateway_scopes, gateway) {
+        found.plugins.extend(all.get(id).map(|plugin| (id, plugin)));
     }
     ordered_chain(state, found, gateway, |plugin| {
         plugin.gateway_ports.as_ref()

@@ -25,7 +25,7 @@ pub enum LoadState {
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 pub struct LoadReport {
     pub state: LoadState,
-    /// The proxy and its reason, if it has not loaded the plugin and will not.
+    /// The proxy and its reason, if it cannot load the plugin or lacks something that the plugin asks for.
     #[serde(default, skip_serializing_if = "String::is_empty")]
     pub detail: String,
 }
@@ -105,9 +105,10 @@ pub(crate) fn loaded_condition(
             "NoProxies",
             "no proxy that it applies to is connected",
         ),
-        Some((LoadState::Loaded, _)) => {
+        Some((LoadState::Loaded, "")) => {
             (Verdict::True, "Loaded", "loaded by all connected proxies")
         }
+        Some((LoadState::Loaded, detail)) => (Verdict::True, "PartiallyInvalid", detail),
         Some((LoadState::Loading, _)) => {
             (Verdict::Unknown, "Loading", "a proxy is still loading it")
         }

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The stored plugins, and the resources and conditions of each.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
@@ -12,7 +12,7 @@ use proto::waypoint as wire;
 use super::load_state::loaded_condition;
 use crate::index::budget::Item;
 use crate::index::derived::{Derived, Resource};
-use crate::index::engine::{Derivation, Links, Priority, Table, Work};
+use crate::index::engine::{Derivation, Links, Priority, ScopeIndex, Table, Work};
 use crate::index::ingress::policies::{gateway_accepted, gateways_in_scope};
 use crate::index::policy::targets::{resolve_targets, service_of_target};
 use crate::index::state::{Change, Component, State};
@@ -35,6 +35,7 @@ pub(super) const MAX_PLUGINS_PER_TARGET: usize = 2 * MAX_PLUGINS;
 pub(crate) struct PluginObjects {
     objects: Table<PluginId, Plugin>,
     by_namespace: Links<Arc<str>, PluginId>,
+    pub(crate) gateway_scopes: ScopeIndex<PluginId>,
     by_target: Links<TargetKey, PluginId>,
     /// The newest plugin that is run, with its creation time, of each namespace that exceeds [`MAX_PLUGINS`].
     last_admitted: Table<Arc<str>, (Option<i64>, PluginId)>,
@@ -116,6 +117,10 @@ impl Component for PluginObjects {
                 .cloned(),
             work,
         );
+        let selector = after
+            .as_ref()
+            .and_then(|plugin| Some(plugin.scope.as_ref()?.labels()));
+        self.gateway_scopes.set(&id, namespace, selector, work);
         self.objects.set(&id, after, work);
         work.ensure(LastAdmitted(namespace.clone()));
         work.ensure(PluginResources(id));
@@ -151,13 +156,14 @@ impl Derivation for LastAdmitted {
 struct PluginResources(PluginId);
 
 impl Derivation for PluginResources {
-    type Stored = ();
+    /// The namespaces of those proxies.
+    type Stored = BTreeSet<Arc<str>>;
 
     fn object(&self) -> Option<ObjectKey> {
         Some(self.0.name.key(self.0.kind))
     }
 
-    fn derive(&self, state: &State) -> Option<Derived> {
+    fn derive(&self, state: &State) -> Option<Derived<Self::Stored>> {
         let id = &self.0;
         let plugin = state.plugins.objects.get(id)?;
         let mut conditions = attachment_conditions(state, id, plugin);
@@ -198,11 +204,22 @@ impl Derivation for PluginResources {
 
         let mut message = module.message.clone();
         let mut secret_error = None;
+        let mut problems = Vec::new();
         if let Some((secret, field)) = &module.pull_secret {
             match pull_credentials(state, secret, &message.url) {
-                Ok(credentials) => message.credentials = Some(credentials),
+                Ok(credentials) => message.credentials = credentials,
                 Err(_) if state.ingress.secrets.is_unknown(secret) => {
                     message.credentials_unknown = true;
+                }
+                // As in Istio, a public image does not need its Secret.
+                Err(error)
+                    if state.settings.serves_ingress
+                        && state.ingress.secrets.get(secret).is_none() =>
+                {
+                    problems.push(Problem::new(
+                        field,
+                        format!("{error}, so the image is pulled without credentials"),
+                    ));
                 }
                 Err(error) => {
                     secret_error = Some(Problem::new(field, &error));
@@ -210,12 +227,11 @@ impl Derivation for PluginResources {
                 }
             }
         }
-        conditions.push(loaded_condition(
-            state,
-            id,
-            message.generation,
-            secret_error,
-        ));
+        let mut loaded = loaded_condition(state, id, message.generation, secret_error);
+        for problem in &problems {
+            loaded.message = format!("{}; {problem}", loaded.message);
+        }
+        conditions.push(loaded);
 
         let body = Bytes::from(message.encode_to_vec());
         let mut by_namespace = BTreeMap::<_, Vec<_>>::new();
@@ -227,7 +243,11 @@ impl Derivation for PluginResources {
         }
 
         // Each proxy has a copy in the xDS cache. One that refers to a plugin without having it follows the fail strategy.
-        let mut derived = Derived::from_conditions(conditions);
+        let mut derived = Derived {
+            problems,
+            stored: by_namespace.keys().cloned().collect(),
+            ..Derived::from_conditions(conditions)
+        };
         for (namespace, proxies) in by_namespace {
             let place = format!(
                 "to the proxies of namespace {namespace}; {}",
@@ -252,6 +272,10 @@ impl Derivation for PluginResources {
             }
         }
         Some(derived)
+    }
+
+    fn store(&self, namespaces: Self::Stored, state: &mut State, work: &mut Work) {
+        state.plugins.placement.set(&self.0, namespaces, work);
     }
 }
 
@@ -324,7 +348,7 @@ fn pull_credentials(
     state: &State,
     name: &NamespacedName,
     url: &str,
-) -> Result<wire::RegistryCredentials, String> {
+) -> Result<Option<wire::RegistryCredentials>, String> {
     if !state.settings.serves_ingress {
         return Err(format!(
             "Secret {name} is not read, because a control plane without ingress gateways reads no Secrets"

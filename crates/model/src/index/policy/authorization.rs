@@ -15,10 +15,13 @@ use super::peer_authentication::mtls_policy_name;
 use super::targets::{gateways_of_target, policy_namespaces, resolve_targets, unmatched_scope};
 use crate::index::budget::Charges;
 use crate::index::derived::{Derived, Resource};
-use crate::index::engine::{Derivation, Links, Priority, SelectorIndex, Table, Value, Work};
+use crate::index::engine::{
+    Derivation, Links, Priority, ScopeIndex, SelectorIndex, Table, Value, Work,
+};
 use crate::index::findings::{Findings, add_finding};
 use crate::index::ingress::gateway::is_ingress;
 use crate::index::ingress::policies::{gateway_accepted, selects_only_gateways};
+use crate::index::routes::clusters::unreachable_authorizer;
 use crate::index::state::{Change, Component, Settings, State};
 use crate::index::statuses::Origin;
 use crate::input::istio::authorization_policy::cidr_groups::{CidrGroups, UsableGroups};
@@ -40,7 +43,8 @@ pub(crate) struct AuthorizationPolicies {
     objects: Table<NamespacedName, Policy>,
     /// Of the policies that are sent to ztunnels. Workloads refer to those by name, so no other field affects them.
     selectors: SelectorIndex,
-    by_target: Links<TargetKey, NamespacedName>,
+    pub(crate) gateway_scopes: ScopeIndex<NamespacedName>,
+    pub(crate) by_target: Links<TargetKey, NamespacedName>,
     cidr_groups: Value<CidrGroups>,
     /// The original objects of the policies that refer to CIDR groups.
     with_groups: Table<NamespacedName, Arc<kinds::AuthorizationPolicy>>,
@@ -100,6 +104,15 @@ impl AuthorizationPolicies {
         self.selectors.set(
             name,
             for_ztunnels.and_then(|policy| policy.scope.selector()),
+            work,
+        );
+        let for_gateways = after
+            .as_ref()
+            .filter(|policy| policy.for_gateways.is_some());
+        self.gateway_scopes.set(
+            name,
+            &name.namespace,
+            for_gateways.map(|policy| policy.scope.labels()),
             work,
         );
         let targets = after.iter().flat_map(|policy| valid_keys(&policy.targets));
@@ -385,10 +398,15 @@ fn provider_error(state: &State, policy: &Policy) -> Option<String> {
     if message.action() != wire::PolicyAction::Custom {
         return None;
     }
-    let reason = state.mesh_config().authorizer_error(&message.authorizer)?;
+    let name = &message.authorizer;
+    if let Some(reason) = state.mesh_config().authorizer_error(name) {
+        return Some(format!(
+            "provider {name:?} {reason}; requests that match the rules are denied"
+        ));
+    }
+    let reason = unreachable_authorizer(state, name, &message.namespace)?;
     Some(format!(
-        "provider {:?} {reason}; requests that match the rules are denied",
-        message.authorizer
+        "provider {name:?} cannot be called, so each check fails: {reason}"
     ))
 }
 

@@ -33,6 +33,10 @@ impl Derivation for ProxySettings {
             return None;
         }
 
+        if state.ingress.workloads.is_refused(name) {
+            return Some(Derived::default());
+        }
+
         // For a gateway without a class, this still finds the policies that fail closed in the whole mesh.
         let class = gateway
             .map(|gateway| gateway.class.clone())

@@ -11,7 +11,7 @@ use proto::waypoint as wire;
 
 use super::targets::{join_problems, resolve_targets};
 use crate::index::derived::Derived;
-use crate::index::engine::{Derivation, Links, Priority, Table, Work};
+use crate::index::engine::{Derivation, Links, Priority, ScopeIndex, Table, Work};
 use crate::index::ingress::policies::gateway_accepted;
 use crate::index::state::{Change, Component, State};
 use crate::input::istio::authorization_policy::status::{unless_invalid, waypoint_accepted};
@@ -30,6 +30,7 @@ const MAX_SOURCES_PER_NAMESPACE: usize = 128;
 #[derive(Debug, Default)]
 pub(crate) struct RequestAuthentications {
     objects: Table<NamespacedName, Authentication>,
+    pub(crate) gateway_scopes: ScopeIndex<NamespacedName>,
     by_target: Links<TargetKey, NamespacedName>,
     /// The sources of a namespace that are over its limit.
     refused: Table<Arc<str>, BTreeSet<JwksSource>>,
@@ -42,10 +43,6 @@ pub(crate) struct RequestAuthentications {
 impl RequestAuthentications {
     pub(crate) fn get(&self, name: &NamespacedName) -> Option<&Authentication> {
         self.objects.get(name)
-    }
-
-    pub(crate) fn objects(&self) -> &Table<NamespacedName, Authentication> {
-        &self.objects
     }
 
     pub(crate) fn targeting(
@@ -212,6 +209,13 @@ impl Component for RequestAuthentications {
             .flat_map(|authentication| valid_keys(&authentication.targets));
         self.by_target
             .set(change.name, targets.cloned(), change.work);
+        let scope = after.as_ref().and_then(|object| object.scope.as_ref());
+        self.gateway_scopes.set(
+            change.name,
+            &change.name.namespace,
+            scope.map(WorkloadScope::labels),
+            change.work,
+        );
         self.objects.set(change.name, after, change.work);
         change
             .work

@@ -9,16 +9,17 @@ use proto::waypoint as wire;
 
 use super::targets::{join_problems, policy_namespaces, resolve_targets};
 use crate::index::derived::{Derived, Resource};
-use crate::index::engine::{Derivation, Links, Table, Work};
+use crate::index::engine::{Derivation, Links, ScopeIndex, Table, Work};
 use crate::index::ingress::gateway::is_ingress;
-use crate::index::ingress::policies::gateway_accepted;
+use crate::index::ingress::policies::{gateway_accepted, selecting_gateway};
+use crate::index::routes::clusters::needs_tls;
 use crate::index::state::{Change, Component, State};
 use crate::input::istio::authorization_policy::status::waypoint_accepted;
 use crate::input::istio::mesh_config::ProviderKind;
 use crate::input::istio::selector::WorkloadScope;
 use crate::input::istio::target_refs::{TargetKey, valid_keys};
 use crate::input::istio::telemetry::{self, Sink, Telemetry, TelemetryScope, TrafficMode};
-use crate::object::{NamespacedName, Problem};
+use crate::object::{Labels, NamespacedName, Problem};
 use crate::output::xds::ResourceType;
 use crate::status::{self, Verdict};
 
@@ -28,14 +29,13 @@ pub(crate) struct Telemetries {
     objects: Table<NamespacedName, Telemetry>,
     /// With their creation time, so the oldest comes first.
     by_scope: Links<Scope, (i64, NamespacedName)>,
+    pub(crate) gateway_scopes: ScopeIndex<NamespacedName>,
 }
 
 /// What a lookup asks for. It reads no object of another scope.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
 enum Scope {
     Namespace(Arc<str>),
-    /// The objects of this namespace that have a selector.
-    Selectors(Arc<str>),
     Target(TargetKey),
 }
 
@@ -51,7 +51,7 @@ impl Telemetries {
         if let Some(after) = &after {
             let scopes = match &after.scope {
                 TelemetryScope::All => vec![Scope::Namespace(name.namespace.clone())],
-                TelemetryScope::Selected(_) => vec![Scope::Selectors(name.namespace.clone())],
+                TelemetryScope::Selected(_) => Vec::new(),
                 TelemetryScope::Targets(_) => valid_keys(after.targets())
                     .cloned()
                     .map(Scope::Target)
@@ -60,6 +60,12 @@ impl Telemetries {
             self.by_scope
                 .set(&(after.created, name.clone()), scopes, work);
         }
+        self.gateway_scopes.set(
+            name,
+            &name.namespace,
+            after.as_ref().and_then(selector_of),
+            work,
+        );
         self.objects.set(name, after, work);
     }
 
@@ -74,18 +80,17 @@ impl Telemetries {
 
     /// The oldest that selects the pods of an ingress gateway.
     fn selecting(&self, state: &State, gateway: &NamespacedName) -> Option<&Telemetry> {
-        let selects = |(_, name): &&(i64, NamespacedName)| {
-            let scope = self.objects.get(name).map(|config| &config.scope);
-            matches!(scope, Some(TelemetryScope::Selected(labels)) if state.ingress.workloads.is_selected(labels, gateway))
-        };
-        let namespaces = policy_namespaces(state, &gateway.namespace);
-        let candidates = namespaces.filter_map(|namespace| {
-            self.by_scope
-                .get(&Scope::Selectors(namespace.into()))
-                .find(selects)
-        });
-        let (_, name) = candidates.min()?;
-        self.objects.get(name)
+        let selecting = selecting_gateway(state, &self.gateway_scopes, gateway)
+            .filter_map(|name| self.objects.get_key_value(name));
+        let (_, oldest) = selecting.min_by_key(|(name, config)| (config.created, *name))?;
+        Some(oldest)
+    }
+}
+
+fn selector_of(config: &Telemetry) -> Option<&Labels> {
+    match &config.scope {
+        TelemetryScope::Selected(labels) => Some(labels),
+        TelemetryScope::All | TelemetryScope::Targets(_) => None,
     }
 }
 
@@ -194,13 +199,31 @@ impl Derivation for ConnectionLogs {
         let levels = Vec::from_iter(levels);
         let is_mesh_wide = namespace == state.root_namespace();
         let logs = telemetry::connection_logs(namespace, is_mesh_wide, &levels, &|name: &str| {
-            telemetry_sink(state, name)
+            ztunnel_sink(state, name, namespace)
         });
         Some(Derived::from_resources(logs.map(|logs| {
             Resource::shared(ResourceType::ConnectionLogs, namespace, &logs)
         })))
     }
 }
+
+/// Like [`telemetry_sink`]. ztunnel originates no TLS, and must not send plaintext instead.
+fn ztunnel_sink(state: &State, name: &str, namespace: &str) -> Result<Sink, String> {
+    match telemetry_sink(state, name)? {
+        Sink::Log(log)
+            if log
+                .collector
+                .as_ref()
+                .is_some_and(|collector| needs_tls(state, collector, namespace)) =>
+        {
+            Err(ZTUNNEL_HAS_NO_TLS.to_owned())
+        }
+        sink => Ok(sink),
+    }
+}
+
+const ZTUNNEL_HAS_NO_TLS: &str =
+    "needs TLS, so it gets the logs of waypoints and gateways, but not those of ztunnel";
 
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct TelemetryStatus(NamespacedName);
@@ -215,6 +238,15 @@ impl Derivation for TelemetryStatus {
     fn derive(&self, state: &State) -> Option<Derived> {
         let config = state.policy.telemetries.objects.get(&self.0)?;
         let mut problems = config.provider_problems(|name| telemetry_sink(state, name));
+        if matches!(config.scope, TelemetryScope::All) {
+            let at_ztunnel = config
+                .provider_problems(|name| ztunnel_sink(state, name, &self.0.namespace))
+                .into_iter();
+            problems.extend(at_ztunnel.filter(|problem| {
+                problem.field.contains("accessLogging")
+                    && problem.reason.contains(ZTUNNEL_HAS_NO_TLS)
+            }));
+        }
         let message = join_problems(config.problems.iter().chain(&problems));
 
         let condition = match (&config.scope, message) {

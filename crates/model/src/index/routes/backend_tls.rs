@@ -14,6 +14,7 @@ use crate::index::mesh_config::is_mesh_config;
 use crate::index::state::{Change, Component, State};
 use crate::index::unread::{Unread, describe_missing};
 use crate::index::workloads::hosts::hostnames_of;
+use crate::index::workloads::service_entry::ServiceEntries;
 use crate::input::gateway_api::backend_tls::{self, BackendTls, CaCerts, MAX_CA_BYTES, Target};
 use crate::input::kubernetes::service::ServicePort;
 use crate::input::route::status::ParentStatus;
@@ -23,6 +24,9 @@ use crate::status::{Condition, Verdict, summarize};
 
 const INVALID_REFERENCE: &str = "InvalidCACertificateRef";
 
+/// Each route to a service reads its policies. With more, the service is refused.
+const MAX_POLICIES_PER_TARGET: usize = 64;
+
 /// The BackendTLSPolicies, by target.
 #[derive(Debug, Default)]
 pub(crate) struct TlsPolicies {
@@ -30,11 +34,23 @@ pub(crate) struct TlsPolicies {
     by_target: Links<ParentKey, NamespacedName>,
     /// By [`BackendTls::intended`].
     by_intended_target: Links<ParentKey, NamespacedName>,
+    /// By namespace, those that may be meant for a ServiceEntry.
+    for_entries: Links<String, NamespacedName>,
 }
 
 impl TlsPolicies {
     pub(crate) fn get(&self, name: &NamespacedName) -> Option<&BackendTls> {
         self.objects.get(name)
+    }
+
+    fn check_count(&self, target: &ParentKey) -> Result<(), String> {
+        if self.by_target.get(target).len() > MAX_POLICIES_PER_TARGET {
+            return Err(format!(
+                "the BackendTLSPolicies of {} cannot be applied: there are more than {MAX_POLICIES_PER_TARGET}",
+                target.name()
+            ));
+        }
+        Ok(())
     }
 
     pub(crate) fn referenced_bundles(&self) -> impl Iterator<Item = &NamespacedName> {
@@ -54,7 +70,13 @@ impl Component for TlsPolicies {
         );
         let intended = after.iter().flat_map(|policy| &policy.intended);
         self.by_intended_target
-            .set(change.name, intended.cloned(), change.work);
+            .set(change.name, intended.clone().cloned(), change.work);
+        let mut targets = intended.chain(after.iter().flat_map(BackendTls::target_keys));
+        let entry = targets
+            .find(|key| matches!(key, ParentKey::ServiceEntry(_)))
+            .map(|_| change.name.namespace.to_string());
+        drop(targets);
+        self.for_entries.set(change.name, entry, change.work);
         self.objects.set(change.name, after, change.work);
         change.work.ensure(TlsPolicyStatus(change.name.clone()));
     }
@@ -154,7 +176,9 @@ pub(crate) fn tls_for(
     namespace: &str,
     port: u16,
 ) -> Result<Option<wire::Tls>, ResolveError> {
-    let policies = targets_of_host(state, host, namespace).filter_map(|key| {
+    let targets = targets_with_policies(state, host, namespace)
+        .map_err(|message| ResolveError::new(ResolveError::PROTOCOL, message))?;
+    let policies = targets.into_iter().filter_map(|key| {
         let ports = ports_of(state, &key)?;
         let port = ports.iter().find(|candidate| candidate.port == port)?;
         let for_port = oldest_tls_policy(state, &key, Some(&port.name));
@@ -174,18 +198,22 @@ pub(crate) fn tls_for(
 /// A policy that may be meant for a host, but whose reference is invalid or names a port that the host does not have.
 pub(crate) fn mistaken_tls_policy(state: &State, host: &str, namespace: &str) -> Option<ObjectKey> {
     let all = &state.routes.tls_policies;
-    let name = targets_of_host(state, host, namespace).find_map(|key| {
-        let ports = ports_of(state, &key)?;
-        let names_missing_port = |target: &Target| {
-            let is_missing = |name: &String| ports.iter().all(|port| port.name != *name);
-            target.key.as_ref() == Ok(&key) && target.port.as_ref().is_some_and(is_missing)
-        };
-        let with_missing_port = all.by_target.get(&key).find(|name| {
-            all.get(name)
-                .is_some_and(|policy| policy.targets.iter().any(names_missing_port))
-        });
-        with_missing_port.or_else(|| all.by_intended_target.get(&key).next())
-    })?;
+    // `tls_for` has refused a host that is over a limit.
+    let name = targets_with_policies(state, host, namespace)
+        .ok()?
+        .into_iter()
+        .find_map(|key| {
+            let ports = ports_of(state, &key)?;
+            let names_missing_port = |target: &Target| {
+                let is_missing = |name: &String| ports.iter().all(|port| port.name != *name);
+                target.key.as_ref() == Ok(&key) && target.port.as_ref().is_some_and(is_missing)
+            };
+            let with_missing_port = all.by_target.get(&key).find(|name| {
+                all.get(name)
+                    .is_some_and(|policy| policy.targets.iter().any(names_missing_port))
+            });
+            with_missing_port.or_else(|| all.by_intended_target.get(&key).next())
+        })?;
     Some(name.key(Kind::BackendTLSPolicy))
 }
 
@@ -198,6 +226,35 @@ pub(crate) fn policy_of_service(state: &State, service: &NamespacedName) -> Opti
         .get(&ParentKey::Service(service.clone()))
         .next()?;
     Some(name.key(Kind::BackendTLSPolicy))
+}
+
+/// Those of [`targets_of_host`] that a policy may be meant for.
+///
+/// # Errors
+/// If some entries or policies are not read, because they are too many. One of them might ask for TLS.
+fn targets_with_policies(
+    state: &State,
+    host: &str,
+    namespace: &str,
+) -> Result<Vec<ParentKey>, String> {
+    let all = &state.routes.tls_policies;
+    let reads_entries = all.for_entries.contains_key(namespace);
+    if reads_entries
+        && state
+            .workloads
+            .entries
+            .has_excess_claimants(host, namespace)
+    {
+        return Err(format!(
+            "the BackendTLSPolicies of {host} cannot be applied: more than {} ServiceEntries of {namespace} have that host",
+            ServiceEntries::MAX_CLAIMANTS
+        ));
+    }
+
+    targets_of_host(state, host, namespace)
+        .take_while(|key| reads_entries || matches!(key, ParentKey::Service(_)))
+        .map(|key| all.check_count(&key).map(|()| key))
+        .collect()
 }
 
 /// The Service and the ServiceEntries of a namespace that have a host.
@@ -370,6 +427,9 @@ fn tls_accepted(
         return rejected("TargetNotFound", message);
     }
 
+    if let Err(message) = state.routes.tls_policies.check_count(key) {
+        return rejected("Invalid", message);
+    }
     match oldest_tls_policy(state, key, target.port.as_deref()) {
         Some((other, _)) if other != name => {
             let message = format!("BackendTLSPolicy {other} is older and takes precedence");

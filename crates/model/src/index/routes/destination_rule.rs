@@ -5,6 +5,7 @@ mod plaintext;
 
 use std::collections::BTreeSet;
 use std::iter;
+use std::sync::Arc;
 
 use kinds::{Kind, ObjectKey};
 use proto::waypoint as wire;
@@ -40,6 +41,8 @@ pub(crate) struct DestinationRules {
     objects: Table<NamespacedName, DestinationRule>,
     /// By `namespace/host`, each with its creation time. The host may be a wildcard.
     by_host: Links<String, (i64, NamespacedName)>,
+    /// The namespaces that have a rule for a host or wildcard, each with that host.
+    namespaces: Links<Host, (Arc<str>, Host)>,
 }
 
 impl DestinationRules {
@@ -57,6 +60,14 @@ impl DestinationRules {
         names
             .take(MAX_RULES_PER_HOST)
             .filter_map(|(_, name)| self.objects.get_key_value(name))
+    }
+
+    /// The namespaces that have a rule for exactly this host or wildcard.
+    pub(crate) fn namespaces_for<'r>(
+        &'r self,
+        host: &str,
+    ) -> impl Iterator<Item = &'r str> + use<'r> {
+        self.namespaces.get(host).map(|(namespace, _)| &**namespace)
     }
 
     fn has_too_many(&self, namespace: &str, host: &str) -> bool {
@@ -86,6 +97,22 @@ impl Component for DestinationRules {
             self.by_host
                 .set(&(created, change.name.clone()), key, change.work);
         }
+
+        let namespace = &change.name.namespace;
+        let before = self
+            .objects
+            .get(change.name)
+            .and_then(|rule| rule.host.as_ref());
+        for host in before.into_iter().chain(host) {
+            let has_rule = self
+                .by_host
+                .contains_key(&workload::host_key(namespace, host));
+            self.namespaces.set(
+                &(namespace.clone(), host.clone()),
+                has_rule.then(|| host.clone()),
+                change.work,
+            );
+        }
         self.objects.set(change.name, after, change.work);
         change
             .work
@@ -93,13 +120,17 @@ impl Component for DestinationRules {
     }
 
     /// Reports the rules whose traffic policy loses to that of an older rule for the same host.
-    fn check(&self, _: &State, findings: &mut Findings) {
+    fn check(&self, state: &State, findings: &mut Findings) {
         let mut rules = Vec::from_iter(self.objects.iter());
         rules.retain(|(_, rule)| rule.host.is_some() && !rule.selects_clients && rule.has_policy());
         rules.sort_by_key(|(_, rule)| rule.created);
 
         let mut seen = BTreeSet::new();
         for (name, rule) in rules {
+            if let Some(problem) = plaintext::missing_tls_port(state, name, rule) {
+                add_finding(findings, name.key(Kind::DestinationRule), problem);
+            }
+
             let is_oldest = seen.insert((&name.namespace, &rule.host, &rule.export_to));
             if !is_oldest {
                 let reason = match rule.forbids_any_plaintext() {
@@ -284,6 +315,12 @@ impl<'a> DestinationPort<'a> {
         self.finish(state, policy.unwrap_or_default())
     }
 
+    /// The names of the subsets that the client sees.
+    pub(crate) fn subsets(self, state: &State) -> BTreeSet<&str> {
+        let rules = self.competing_rules(state).into_iter();
+        rules.flat_map(|(_, rule)| rule.subset_names()).collect()
+    }
+
     /// As in Istio, a ServiceEntry's `subjectAltNames` are the default for the rule's. An entry of another tenant must not
     /// choose which server the rule trusts.
     fn add_entry_names(
@@ -385,6 +422,8 @@ impl<'a> DestinationPort<'a> {
         }
 
         let mut policy = self.with_server_name(state, policy)?;
+        // Istio's waypoint ignores the mode for its own services. A BackendTLSPolicy replaces it.
+        policy.requires_mesh_tls &= !self.is_served && policy.tls.is_none();
         if let Some(header) = &mut policy.proxy_protocol {
             header.tls = policy.tls.replace(wire::Tls {
                 server_name: "this version does not support the PROXY protocol".to_owned(),
@@ -481,7 +520,8 @@ impl<'a> DestinationPort<'a> {
             && tls.server_name.is_empty()
         {
             let mut entries = state.workloads.entries.claimants_in(host, self.namespace);
-            let is_dynamic = entries.any(|(_, entry)| entry.resolution == Resolution::DynamicDns);
+            let is_dynamic = host.starts_with("*.")
+                && entries.any(|(_, entry)| entry.resolution == Resolution::DynamicDns);
             let domain = host.strip_prefix("*.");
             let name = domain.unwrap_or(host);
             if !is_server_name(name) {
@@ -492,7 +532,7 @@ impl<'a> DestinationPort<'a> {
             }
 
             name.clone_into(&mut tls.server_name);
-            tls.server_name_from_request = is_dynamic && domain.is_some();
+            tls.server_name_from_request = is_dynamic;
             tls.auto_sni = !tls.server_name_from_request;
         }
         Ok(Box::new(policy))

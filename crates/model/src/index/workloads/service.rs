@@ -16,6 +16,7 @@ use crate::index::engine::{AddressIndex, Derivation, SelectorIndex, Table, Work}
 use crate::index::findings::{Findings, add_finding, unmatched_selector};
 use crate::index::linkerd::workload::with_opaque_ports;
 use crate::index::remote::derive::add_remote_members;
+use crate::index::routes::clusters::cluster_resources;
 use crate::index::routes::waypoint::{WaypointService, waypoint_resources};
 use crate::index::state::{Change, Component, State};
 use crate::input::istio::mesh_config::Visibility;
@@ -206,6 +207,7 @@ impl Derivation for ServiceResources {
         };
         let mut charges = Charges::default();
         let mut resources = waypoint_resources(state, &at_waypoints, &mut charges);
+        resources.extend(cluster_resources(state, &at_waypoints, &mut charges));
         resources.push(Resource::service(
             &workload::service_key(state.mesh(), name),
             message,

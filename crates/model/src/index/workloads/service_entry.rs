@@ -106,14 +106,26 @@ impl ServiceEntries {
             .filter_map(|(_, name)| self.objects.get_key_value(name))
     }
 
-    /// The entries of one namespace that claim a host, the oldest first.
+    /// The entries of one namespace that claim a host, the oldest first, up to [`Self::MAX_CLAIMANTS`].
     pub(crate) fn claimants_in<'s>(
         &'s self,
         host: &str,
         namespace: &str,
     ) -> impl Iterator<Item = (&'s NamespacedName, &'s ServiceEntry)> + use<'s> {
         let names = self.by_own_host.get(&workload::host_key(namespace, host));
-        names.filter_map(|(_, name)| self.objects.get_key_value(name))
+        names
+            .take(Self::MAX_CLAIMANTS)
+            .filter_map(|(_, name)| self.objects.get_key_value(name))
+    }
+
+    /// Each route to a host reads its entries.
+    pub(crate) const MAX_CLAIMANTS: usize = 128;
+
+    pub(crate) fn has_excess_claimants(&self, host: &str, namespace: &str) -> bool {
+        self.by_own_host
+            .get(&workload::host_key(namespace, host))
+            .len()
+            > Self::MAX_CLAIMANTS
     }
 
     /// The oldest entry of a namespace that claims a host.

@@ -147,7 +147,10 @@ fn intended_targets(object: &kinds::BackendTLSPolicy) -> Vec<ParentKey> {
     for target in lost {
         let name = NamespacedName::new(namespace, target.name.as_str());
         let may_be = |kind| target.kind.is_empty() || resembles(&target.kind, kind);
-        keys.extend(may_be("Service").then(|| ParentKey::Service(name.clone())));
+        keys.extend(
+            (may_be("Service") || target.kind.eq_ignore_ascii_case("svc"))
+                .then(|| ParentKey::Service(name.clone())),
+        );
         keys.extend(may_be("ServiceEntry").then_some(ParentKey::ServiceEntry(name)));
     }
     keys

@@ -243,12 +243,26 @@ impl AllowedNamespaces {
         }
     }
 
-    /// The CRD admits selectors that Kubernetes' own kinds do not. One that still has a meaning is reported, and keeps its
-    /// routes attached.
+    /// The CRD admits selectors that Kubernetes' own kinds do not. An invalid value in a list of namespaces to admit is
+    /// reported, and the others keep their routes attached. Any other mistake could admit more than was meant.
     fn selected_by(spec: &kinds::LabelSelector, at: &str, problems: &mut Vec<Problem>) -> Self {
         let mut report = |reason| problems.push(Problem::new(format!("{at}.selector"), reason));
 
-        match Selector::parse_with(spec, Validation::Operators) {
+        let expressions = spec.match_expressions.iter().flatten();
+        let widening = kinds::LabelSelector {
+            match_expressions: Some(
+                expressions
+                    .filter(|expression| expression.operator != "In")
+                    .cloned()
+                    .collect(),
+            ),
+            match_labels: None,
+        };
+        let parsed = match Selector::parse(&widening) {
+            Ok(_) => Selector::parse_with(spec, Validation::Operators),
+            Err(_) => Selector::parse(spec),
+        };
+        match parsed {
             Ok(selector) => {
                 if let Err(error) = Selector::parse(spec) {
                     report(format!("{error}; the selector is matched as written"));
@@ -310,17 +324,17 @@ mod tests {
     }
 
     #[test]
-    fn an_invalid_namespace_selector_is_reported_and_selects_if_it_has_a_meaning() {
+    fn an_invalid_namespace_selector_selects_only_what_it_lists() {
         let labels = Labels::from([("team".to_owned(), "a".to_owned())]);
 
         for (key, operator, values, is_selected) in [
             ("team", "In", &["a", "team-*"][..], true),
             ("team", "In", &["b", "team-*"], false),
-            ("team", "NotIn", &["b", "kube-*"], true),
-            ("team", "NotIn", &[], true),
+            ("team", "NotIn", &["b", "kube-*"], false),
+            ("team", "NotIn", &[], false),
             ("team", "In", &[], false),
-            ("team", "Exists", &["b"], true),
-            ("a/b/c", "DoesNotExist", &[], true),
+            ("team", "Exists", &["b"], false),
+            ("a/b/c", "DoesNotExist", &[], false),
             ("team", "Is", &["a"], false),
         ] {
             let gateway = with_expression(key, operator, values);

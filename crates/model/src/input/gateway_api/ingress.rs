@@ -3,14 +3,16 @@
 
 use std::collections::{BTreeMap, BTreeSet};
 
-use kinds::{Kind, Loss};
+use kinds::{Kind, Loss, ParentReference};
 use proto::waypoint::client_validation::Mode;
 use proto::waypoint::listener::Kind as Protocol;
 
 use super::gateway::AllowedNamespaces;
-use super::listener::{self, CoreReference, Listener, ParsedListeners};
+use super::listener::{self, CoreReference, Listener, ParsedListeners, TerminateMode};
 use super::names;
+use super::routes::guard;
 use crate::input::held_host::HeldHost;
+use crate::input::route::reference::gateway_kind;
 use crate::object::{NamespacedName, Problem, created, namespace_of};
 use crate::wellknown;
 
@@ -59,6 +61,8 @@ pub(crate) struct ListenerSet {
     /// The creation time. The older set takes precedence.
     pub created: Option<i64>,
     pub gateway: NamespacedName,
+    /// Whether the reference to that Gateway has a mistake, which keeps the set from attaching.
+    pub has_mistaken_parent: bool,
     pub listeners: Vec<Listener>,
     pub held_hosts: Vec<HeldHost>,
     /// Its unsupported fields.
@@ -176,7 +180,7 @@ fn lost_validation(gateway: &kinds::Gateway) -> Option<Problem> {
     let lost = gateway.defects.iter().find(|defect| match &defect.loss {
         Loss::Field { key, value } => {
             let text = format!("{key} {value}");
-            defect.field.starts_with("spec.tls.frontend.") || text.contains("caCertificateRefs")
+            defect.field.starts_with("spec.tls.frontend") || text.contains("caCertificateRefs")
         }
         Loss::Nothing | Loss::Spec => false,
     });
@@ -226,15 +230,53 @@ fn parse_validation(
     }
 }
 
+impl ListenerSet {
+    /// The hosts that it keeps if it does not attach: those that ask for client certificates, or may.
+    pub(crate) fn protected_hosts(&self) -> impl Iterator<Item = HeldHost> {
+        let mutual = self.listeners.iter().filter(|listener| {
+            listener.terminate_mode != TerminateMode::Simple && listener.protocol.is_ok()
+        });
+        let hosts = mutual.map(|listener| HeldHost {
+            port: listener.port,
+            hostname: listener.hostname.clone(),
+        });
+        hosts.chain(self.held_hosts.iter().cloned())
+    }
+}
+
+/// The Gateway that a ListenerSet names, or may have meant.
+fn intended_parent(set: &kinds::ListenerSet) -> Option<ParentReference> {
+    let written = Some(written_parent(set)).filter(|parent| !parent.name.is_empty());
+    let parent = written.or_else(|| guard::misplaced(&set.defects, &["parentRef"]).pop());
+    let parent = guard::corrected_parent(parent.unwrap_or_default());
+    (gateway_kind(&parent) == Some(Kind::Gateway)).then_some(parent)
+}
+
+fn written_parent(set: &kinds::ListenerSet) -> ParentReference {
+    let kinds::ObjectReference {
+        group,
+        kind,
+        namespace,
+        name,
+    } = set.spec.parent_ref.clone();
+    ParentReference {
+        group,
+        kind,
+        namespace,
+        name,
+        ..ParentReference::default()
+    }
+}
+
 /// Parses a ListenerSet. Returns `None` if its parent is not a Gateway.
 pub(crate) fn parse_set(set: &kinds::ListenerSet) -> Option<ListenerSet> {
-    let (meta, parent) = (&set.metadata, &set.spec.parent_ref);
-    let group = parent.group.as_deref().unwrap_or(Kind::Gateway.group());
-    let kind = parent.kind.as_deref().unwrap_or(Kind::Gateway.name());
+    let meta = &set.metadata;
+    let parent = intended_parent(set)?;
     let namespace = namespace_of(meta);
     let mut problems = Vec::new();
     let parsed = listener::parse_all(&set.spec.listeners, namespace, &set.defects, &mut problems);
-    (group == Kind::Gateway.group() && kind == Kind::Gateway.name()).then(|| ListenerSet {
+    Some(ListenerSet {
+        has_mistaken_parent: parent != written_parent(set),
         uid: meta.uid.clone().unwrap_or_default(),
         generation: meta.generation,
         created: created(meta),

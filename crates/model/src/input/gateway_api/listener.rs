@@ -1,14 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Validates the listeners of an ingress Gateway or a ListenerSet.
 
-use std::collections::HashMap;
-use std::net::IpAddr;
+use std::collections::{BTreeMap, HashMap};
 
+use kinds::restriction::resembles;
 use kinds::{Defect, Kind, Loss, check_subdomain};
 use proto::waypoint::listener::Kind as Protocol;
 
 use super::gateway::AllowedNamespaces;
-use crate::input::held_host::{HeldHost, UnknownHosts, mentions_mutual_tls};
+pub(crate) use crate::input::held_host::parse_hostname;
+use crate::input::held_host::{
+    HeldHost, UnknownHosts, intended_hosts, lost_hosts, mentions_mutual_tls,
+};
 use crate::object::{NamespacedName, Problem};
 
 /// The proxy's admin, metrics and health ports.
@@ -111,13 +114,6 @@ pub(crate) fn qualify(namespace: Option<&str>, own: &str, name: &str) -> Namespa
     NamespacedName::new(namespace.unwrap_or(own), name)
 }
 
-/// Parses a DNS name that may begin with `*.`, into lower case.
-pub(crate) fn parse_hostname(text: &str) -> Option<String> {
-    let host = text.to_ascii_lowercase();
-    let name = host.strip_prefix("*.").unwrap_or(&host);
-    (name.parse::<IpAddr>().is_err() && check_subdomain(name).is_ok()).then_some(host)
-}
-
 /// Parses `spec.listeners` of an object in this namespace. `defects` are those of the whole object.
 pub(crate) fn parse_all(
     specs: &[kinds::Listener],
@@ -129,6 +125,7 @@ pub(crate) fn parse_all(
     let mut parsed = ParsedListeners::default();
     let mut unknown_hosts = UnknownHosts::default();
     let mut by_name = HashMap::new();
+    parsed.held_hosts.extend(lost_hosts(defects));
 
     for (position, spec) in specs.iter().enumerate() {
         let at = format!("spec.listeners[{position}]");
@@ -159,7 +156,9 @@ pub(crate) fn parse_all(
         let misspelt_mode = misspelt_mode
             .map(|(option, _)| format!("{at}.tls.options[{option}]"))
             .next();
-        let lost_mode = lost.iter().find(|(_, value)| mentions_mutual_tls(value));
+        let lost_mode = lost
+            .iter()
+            .find(|(field, value)| mentions_mutual_tls(value) || field.contains(TERMINATE_MODE));
         let mut doubt = misspelt_mode.or_else(|| lost_mode.map(|(field, _)| (*field).to_owned()));
         let asks_for_certificates =
             doubt.is_some() || terminate_mode(spec) != Some(TerminateMode::Simple);
@@ -169,9 +168,21 @@ pub(crate) fn parse_all(
         if asks_for_certificates {
             doubt = doubt.or_else(|| lost_hostname.map(|(field, _)| (*field).to_owned()));
         }
+        // Without its hostname, a listener would let its namespaces route every host.
+        let needs_hostname =
+            asks_for_certificates || listener.namespaces != AllowedNamespaces::Same;
+        let misspelt_hostname = lost.iter().find(|(field, value)| {
+            let key = field.rsplit('.').next().unwrap_or_default();
+            listener.hostname.is_empty()
+                && (needs_hostname || !value.is_null())
+                && (resembles(key, "hostname") || resembles(key, "hosts"))
+        });
+        doubt = doubt.or_else(|| misspelt_hostname.map(|(field, _)| (*field).to_owned()));
+        let lost_hostname = misspelt_hostname.or(lost_hostname);
         if let Some(field) = doubt {
-            let message =
-                format!("{field}: is not known, and may be a setting for client certificates");
+            let message = format!(
+                "{field}: cannot be read, and may be the hostname or a setting for client certificates"
+            );
             listener.protocol = listener
                 .protocol
                 .and(Err(Refusal::new(UNSUPPORTED_VALUE, message)));
@@ -180,7 +191,12 @@ pub(crate) fn parse_all(
         if is_ignored || listener.protocol.is_err() {
             match held_host(spec).filter(|_| lost_hostname.is_none()) {
                 Some(host) => parsed.held_hosts.push(host),
-                None if asks_for_certificates => unknown_hosts.add(usable_port(spec)),
+                None if asks_for_certificates => {
+                    unknown_hosts.add(usable_port(spec));
+                    parsed
+                        .held_hosts
+                        .extend(intended_hosts(&as_written(spec, lost)));
+                }
                 None => {}
             }
         }
@@ -220,6 +236,14 @@ fn lost_fields(defects: &[Defect]) -> HashMap<usize, Vec<(&str, &serde_json::Val
         }
     }
     lost
+}
+
+/// A listener together with its unknown fields.
+fn as_written(spec: &kinds::Listener, lost: &[(&str, &serde_json::Value)]) -> serde_json::Value {
+    let by_key = lost
+        .iter()
+        .map(|(field, value)| (field.rsplit('.').next().unwrap_or_default(), value));
+    serde_json::json!({"known": spec, "unknown": BTreeMap::from_iter(by_key)})
 }
 
 fn usable_port(spec: &kinds::Listener) -> Option<u16> {

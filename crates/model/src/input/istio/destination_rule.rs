@@ -116,6 +116,7 @@ impl PortSettings {
             retry_budget: own.retry_budget.or(inherited.retry_budget),
             members: own.members,
             tls: self.tls.or(&parent.tls).cloned(),
+            requires_mesh_tls: self.tls.requires_mesh(&parent.tls),
             proxy_protocol: own.proxy_protocol.or(inherited.proxy_protocol),
         }
     }
@@ -151,6 +152,14 @@ impl DestinationRule {
             || self.policy.any_tls().is_some()
     }
 
+    /// The ports whose own settings originate TLS.
+    pub(crate) fn tls_ports(&self) -> impl Iterator<Item = u16> {
+        let ports = self.policy.ports.iter();
+        ports
+            .filter(|(_, settings)| settings.tls.originates())
+            .map(|(port, _)| *port)
+    }
+
     /// The traffic policy for a port of the host.
     pub(crate) fn policy(&self, port: u16) -> Option<wire::TrafficPolicy> {
         let settings = self.policy.for_port(port)?;
@@ -164,6 +173,10 @@ impl DestinationRule {
 
     pub(crate) fn has_subset(&self, name: &str) -> bool {
         self.subsets.contains_key(name)
+    }
+
+    pub(crate) fn subset_names(&self) -> impl Iterator<Item = &str> {
+        self.subsets.keys().map(|name| &**name)
     }
 
     /// The labels of a subset, and its traffic policy for a port. It inherits from the top-level policy of `parent`.
@@ -245,6 +258,7 @@ impl Diagnostics {
             Loss::Spec => true,
             Loss::Field { key, value } => {
                 defect.field.ends_with(".tls.mode")
+                    || defect.field.ends_with(".tls")
                     || defect.field.contains(".proxyProtocol")
                     || tls::may_be_setting(key, value)
             }

@@ -12,7 +12,9 @@ use proto::waypoint::client_validation::Mode;
 use proto::waypoint::listener::Kind;
 
 pub(crate) use self::host_index::{HostIndex, IndexedHost};
-use crate::input::held_host::{HeldHost, UnknownHosts, mentions_mutual_tls};
+use crate::input::held_host::{
+    HeldHost, UnknownHosts, intended_hosts, lost_hosts, mentions_mutual_tls,
+};
 use crate::input::istio::endpoint::is_hostname;
 use crate::input::kubernetes::service::port_number;
 use crate::input::route::{Host, parse_wildcard, specificity};
@@ -109,7 +111,8 @@ pub(crate) fn parse(gateway: &kinds::IstioGateway) -> Parsed<IstioGateway> {
     let is_ignored = !problems.is_empty();
 
     let mut servers = Vec::new();
-    let mut held_hosts = Vec::new();
+    let mut held_hosts = Vec::from_iter(lost_hosts(&gateway.defects));
+    held_hosts.extend(spec.unknown_fields.values().flat_map(intended_hosts));
     let mut unknown_hosts = UnknownHosts::default();
     for (index, spec) in spec.servers.iter().enumerate() {
         // The selector may be lost, so only the servers that must not fall to a wildcard keep their hosts.
@@ -240,6 +243,7 @@ fn hold_hosts(
 
     if !is_complete && may_ask_for_certificates(spec) {
         unknown_hosts.add(port);
+        held_hosts.extend(intended_hosts(&serde_json::json!(spec)));
     }
 }
 
@@ -368,6 +372,8 @@ fn host(text: &str, own: &str) -> Option<ServerHost> {
         None => (None, text),
         Some(("*", host)) => (None, host),
         Some((".", host)) => (Some(own), host),
+        // `shop.com/admin` is a host with a path.
+        Some((namespace, _)) if namespace.contains('.') => return None,
         Some((namespace, host)) => (Some(namespace), host),
     };
     let host = host.strip_suffix('.').unwrap_or(host).to_ascii_lowercase();

@@ -15,6 +15,12 @@ pub enum WorkloadScope {
 }
 
 impl WorkloadScope {
+    /// Empty if it covers all workloads.
+    pub(crate) fn labels(&self) -> &Labels {
+        static NONE: Labels = Labels::new();
+        self.selector().unwrap_or(&NONE)
+    }
+
     /// `None` if it covers all workloads.
     pub(crate) fn selector(&self) -> Option<&Labels> {
         match self {

@@ -9,7 +9,6 @@
 //! resource wins. Unsupported settings are reported and the rest applies: an invalid filter logs everything.
 
 pub(crate) mod defaults;
-mod expression;
 pub(crate) mod merge;
 pub(crate) mod parse;
 mod provider;

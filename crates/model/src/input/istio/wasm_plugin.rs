@@ -189,6 +189,11 @@ impl Source<'_> {
             message.kind = self.kind.to_string();
             message.name = self.metadata.name.clone().unwrap_or_default();
             message.generation = self.metadata.generation.unwrap_or_default();
+            if message.sha256.is_empty()
+                && message.pull_policy() != wire::plugin::PullPolicy::IfNotPresent
+            {
+                message.metadata_hash = module::metadata_hash(self.metadata);
+            }
             message.set_type(layer);
             message.set_fail_strategy(fail_strategy);
             module

@@ -536,3 +536,31 @@ fn objects_that_cover_every_service_are_limited() {
         assert!(findings(limit + 1).contains(&limit.to_string()), "{kind}");
     }
 }
+
+#[test]
+fn many_gateways_that_many_objects_select_refuse_all_traffic() {
+    let gateways = (0..33).map(|n| format!(
+        "---\n{{apiVersion: gateway.networking.k8s.io/v1, kind: Gateway, metadata: {{name: g{n}, namespace: acme}}, \
+         spec: {{gatewayClassName: istio, listeners: [{{name: http, port: 80, protocol: HTTP}}]}}}}\n"
+    ));
+    let policies = (0..65).map(|n| format!(
+        "---\n{{apiVersion: security.istio.io/v1, kind: AuthorizationPolicy, metadata: {{name: p{n}, namespace: acme}}, spec: {{}}}}\n"
+    ));
+    let objects = String::from_iter(gateways.chain(policies));
+
+    for (kind, name, served) in [
+        (Kind::Gateway, "acme/g0", 32),
+        (Kind::AuthorizationPolicy, "acme/p0", 33),
+    ] {
+        let mut cluster = Cluster::of(&objects);
+        assert!(cluster.names(ResourceType::Waypoint).is_empty());
+        assert!(
+            cluster
+                .findings(Kind::Gateway, "acme/g1")
+                .contains("at most 64")
+        );
+
+        cluster.delete(kind, name);
+        assert_eq!(cluster.names(ResourceType::Waypoint).len(), served);
+    }
+}

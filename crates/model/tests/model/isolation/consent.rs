@@ -2,12 +2,13 @@
 //! Each kind of consent: what is refused without it, and what it allows.
 
 use kinds::Kind;
+use kinds::parse::Format;
 use mesh::AddressOwner;
 use model::consent::IstioGatewayScope;
 use model::output::xds::ResourceType;
 use proto::{waypoint, workload};
 
-use super::{Cluster, index_with, key, manifests};
+use super::{Cluster, index_with, key, manifests, source_events};
 
 const SHARED_GATEWAY: &str = "
 apiVersion: gateway.networking.k8s.io/v1
@@ -89,6 +90,44 @@ fn a_backend_of_another_namespace_needs_a_grant_under_any_name() {
 
         cluster.apply(&manifests(GRANT));
         assert_eq!(destinations_in_bank(&cluster), 2, "{reference}");
+    }
+}
+
+#[test]
+fn a_grant_with_a_mistaken_name_covers_no_object() {
+    for (name, expected) in [
+        ("name: ledger", 2),
+        ("name: other", 0),
+        ("nmae: other", 0),
+        ("names: [other]", 0),
+        ("name: null", 0),
+    ] {
+        let mut cluster = with_route("name: ledger, namespace: bank");
+        let grant = GRANT.replace("kind: Service}", &format!("kind: Service, {name}}}"));
+        cluster.apply_events(source_events(&grant, Format::Yaml));
+        assert_eq!(destinations_in_bank(&cluster), expected, "{name}");
+    }
+}
+
+#[test]
+fn a_mistaken_listener_admits_no_other_namespace() {
+    let selector =
+        |text| format!("allowedRoutes: {{namespaces: {{from: Selector, selector: {text}}}}}");
+    let all = "allowedRoutes: {namespaces: {from: All}}";
+    for (fields, expected) in [
+        (selector("{}"), 2),
+        (selector("{matchLables: {team: shop}}"), 0),
+        (selector("{team: shop}"), 0),
+        (selector("{matchLabels: null}"), 0),
+        (selector("{matchLabels: {team: null}}"), 0),
+        (format!("{all}, hostnames: [acme.example]"), 0),
+    ] {
+        let mut cluster =
+            with_route("group: networking.istio.io, kind: Hostname, name: api.example.com");
+        let objects = SHARED_GATEWAY.replace(all, &fields)
+            + "{apiVersion: v1, kind: Namespace, metadata: {name: acme}}";
+        cluster.apply_events(source_events(&objects, Format::Yaml));
+        assert_eq!(destinations_in_bank(&cluster), expected, "{fields}");
     }
 }
 

@@ -99,6 +99,37 @@ fn server_setup(mode: &str) -> Setup {
     }
 }
 
+/// The wildcard is in one Istio Gateway, and the protected server in another.
+fn separate_server_setup() -> Setup {
+    let Setup { mut objects, .. } = server_setup("MUTUAL");
+    let mut separate = objects[1].clone();
+    separate["metadata"]["name"] = "z".into();
+    let servers = objects[1]["spec"]["servers"]
+        .as_array_mut()
+        .expect("servers");
+    separate["spec"]["servers"] = json!([servers.pop()]);
+    objects.push(separate);
+    Setup {
+        objects,
+        part: "/spec/servers",
+    }
+}
+
+fn listener_set_setup() -> Setup {
+    let Setup { mut objects, .. } = listener_setup("MUTUAL");
+    let spec = &mut objects[0]["spec"];
+    spec["allowedListeners"] = json!({"namespaces": {"from": "Same"}});
+    let admin = spec["listeners"].as_array_mut().expect("listeners").pop();
+    objects.push(json!({
+        "apiVersion": "gateway.networking.k8s.io/v1", "kind": "ListenerSet", "metadata": {"name": "admin", "namespace": "shop"},
+        "spec": {"parentRef": {"name": "edge"}, "listeners": [admin]},
+    }));
+    Setup {
+        objects,
+        part: "/spec/listeners",
+    }
+}
+
 fn cluster(common: &[Value], objects: &[Value]) -> Cluster {
     Cluster::new(index_with(|_| {}), &[common, objects].concat())
 }
@@ -173,6 +204,9 @@ fn mistakes(object: &Value, pointer: &str) -> Vec<Value> {
         *changed.pointer_mut(pointer).expect("a value") = value;
         mistaken.push(changed);
     };
+    if pointer.starts_with("/spec/tls/") {
+        with_value(Value::Null);
+    }
     let children: Vec<String> = match object.pointer(pointer).expect("a value") {
         Value::Object(fields) => fields.keys().map(|key| key.replace('/', "~1")).collect(),
         Value::Array(items) => (0..items.len())
@@ -182,11 +216,18 @@ fn mistakes(object: &Value, pointer: &str) -> Vec<Value> {
             with_value(format!("{text}?").into());
             with_value(format!("{text}.").into());
             with_value(text.to_ascii_lowercase().into());
+            with_value(format!("https://{text}:443").into());
+            with_value(format!("{text}/login").into());
+            with_value(json!([text]));
+            if text.contains("MUTUAL") {
+                with_value(Value::Null);
+            }
             Vec::new()
         }
         _ => {
             with_value(0.into());
             with_value(70_000.into());
+            with_value("https".into());
             Vec::new()
         }
     };
@@ -202,7 +243,11 @@ fn no_mistake_opens_a_host_that_asks_for_client_certificates() {
     let setups = ["MUTUAL", "ISTIO_MUTUAL"]
         .into_iter()
         .flat_map(|mode| [listener_setup(mode), server_setup(mode)]);
-    for Setup { mut objects, part } in setups.chain([frontend_setup()]) {
+    for Setup { mut objects, part } in setups.chain([
+        frontend_setup(),
+        separate_server_setup(),
+        listener_set_setup(),
+    ]) {
         let valid = objects.pop().expect("an object");
         let mistaken = mistakes(&valid, part);
         assert!(mistaken.len() > 10, "{part}");
@@ -214,6 +259,36 @@ fn no_mistake_opens_a_host_that_asks_for_client_certificates() {
             );
             assert!(!is_open(&cluster, ADMIN), "{object}");
         }
+    }
+}
+
+#[test]
+fn a_listener_set_that_does_not_attach_keeps_its_hosts_from_the_wildcard() {
+    for (right, wrong) in [
+        (r#""parentRef":{"#, r#""parentRef":{"kind":"gateway","#),
+        (r#""parentRef":{"#, r#""parentRef":{"group":"","#),
+        ("parentRef", "parentRefs"),
+        ("Same", "None"),
+    ] {
+        let text = json!(listener_set_setup().objects)
+            .to_string()
+            .replace(right, wrong);
+        let objects: Vec<Value> = serde_json::from_str(&text).expect("is JSON");
+        let cluster = cluster(&manifests(COMMON), &objects);
+        assert_eq!(
+            [ADMIN, PUBLIC].map(|host| is_open(&cluster, host)),
+            [false, true],
+            "{wrong}"
+        );
+    }
+}
+
+#[test]
+fn an_empty_hostname_does_not_leave_a_protected_host_to_the_wildcard() {
+    for hostname in [Value::Null, "".into()] {
+        let Setup { mut objects, .. } = listener_setup("MUTUAL");
+        objects[0]["spec"]["listeners"][1]["hostname"] = hostname;
+        assert!(!is_open(&cluster(&manifests(COMMON), &objects), ADMIN));
     }
 }
 
@@ -276,20 +351,14 @@ fn istio_mutual_uses_the_certificates_of_the_mesh() {
 
 #[test]
 fn an_istio_gateway_over_the_budget_keeps_its_hosts() {
-    let Setup { mut objects, .. } = server_setup("MUTUAL");
-    let mut refused = objects[1].clone();
-    refused["metadata"]["name"] = "z".into();
-    let mut admin = objects[1]["spec"]["servers"][1].take();
-    objects[1]["spec"]["servers"]
-        .as_array_mut()
-        .expect("servers")
-        .pop();
+    let Setup { mut objects, .. } = separate_server_setup();
 
     // Each host counts as 1 KiB and more.
     let hosts = (1..120).map(|n| Value::from(format!("h{n}.example")));
-    admin["hosts"].as_array_mut().expect("hosts").extend(hosts);
-    refused["spec"]["servers"] = json!([admin]);
-    objects.push(refused);
+    objects[2]["spec"]["servers"][0]["hosts"]
+        .as_array_mut()
+        .expect("hosts")
+        .extend(hosts);
 
     let index = index_with(|consent| consent.namespace_budget = 64 << 10);
     let cluster = Cluster::new(index, &[manifests(COMMON), objects].concat());

@@ -152,7 +152,10 @@ fn qualify(value: &mut Value, field: &str, namespace: &str) {
 
 /// The namespace that a resource is for or about.
 fn namespace_of(key: &ResourceKey, body: &[u8]) -> String {
-    if let Some(proxy) = &key.waypoint {
+    // A proxy uses the clusters of a service only for a host that it resolves to that service, which `lookups` checks.
+    if let Some(proxy) = &key.waypoint
+        && key.kind != ResourceType::CallerClusters
+    {
         return proxy.namespace.to_string();
     }
     if key.kind != ResourceType::Address {
@@ -174,6 +177,10 @@ fn resources_of_others(cluster: &Cluster) -> BTreeMap<ResourceKey, Value> {
     for (key, body) in &cluster.resources {
         // The policies that enforce `require-waypoint` are in the root namespace, and apply to the pods that name them.
         if namespace_of(key, body) == TENANT
+            || key
+                .waypoint
+                .as_ref()
+                .is_some_and(|proxy| *proxy.namespace == *TENANT)
             || (key.kind == ResourceType::Authorization && key.name.contains(TENANT))
         {
             continue;

@@ -1,12 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
 //! TLS origination that is refused or mistaken closes its host, and never becomes plaintext.
 
-use kinds::parse::{self, Format, ParsedItem, SecurityImpact};
-use kinds::{Event, Kind};
+use kinds::Kind;
+use kinds::parse::Format;
 use model::output::xds::ResourceType;
 use proto::waypoint as wire;
 
-use super::{Cluster, manifests};
+use super::{Cluster, manifests, source_events};
 
 const SHOP: &str = "
 apiVersion: gateway.networking.k8s.io/v1
@@ -45,19 +45,9 @@ fn policy(spec: &str) -> String {
     )
 }
 
-/// Applies the objects as a source does: one that cannot be read becomes its placeholder.
 fn cluster(objects: &str) -> Cluster {
     let mut cluster = Cluster::of(SHOP);
-    for item in parse::parse(objects, Format::Yaml) {
-        let object = match item {
-            ParsedItem::Object { object, .. } => object,
-            ParsedItem::Finding(finding) => match finding.impact {
-                SecurityImpact::Policy(placeholder) => placeholder.unpack(),
-                SecurityImpact::None | SecurityImpact::Unknown => continue,
-            },
-        };
-        cluster.apply_events(vec![Event::Applied(object)]);
-    }
+    cluster.apply_events(source_events(objects, Format::Yaml));
     cluster
 }
 
@@ -81,6 +71,7 @@ fn sent(cluster: &Cluster) -> Sent {
 fn a_mistaken_rule_closes_its_host_with_a_finding() {
     for spec in [
         SELECTED,
+        "trafficPolicy: {tls: null}",
         "trafficPolicy: {tls: {mode: null}}",
         "trafficPolicy: {tls: {sni: bank.example}}",
         "trafficPolicy: {tls: {mdoe: SIMPLE}}",
@@ -193,6 +184,11 @@ fn a_policy_with_a_mistaken_target_closes_the_service_that_it_names() {
             Sent::Nothing,
         ),
         (format!("targetRef: {{{entry}}}"), Sent::Nothing),
+        (format!("targetRefs: {{{entry}}}"), Sent::Tls),
+        (
+            format!("targetRefs: [{{{entry}, sectionName: 80}}]"),
+            Sent::Tls,
+        ),
         (
             "targetRefs: [{group: '', kind: ServiceEntry, name: bank}]".to_owned(),
             Sent::Nothing,
@@ -356,4 +352,53 @@ fn a_route_sends_no_plaintext_where_a_direct_call_or_an_alias_has_tls() {
         let target = routed_from_acme(backend, &objects);
         assert!(target.contains("asks for TLS"), "{objects}: {target}");
     }
+}
+
+#[test]
+fn too_many_policies_close_their_target() {
+    let one = policy("targetRefs: [{group: networking.istio.io, kind: ServiceEntry, name: bank}]");
+    for (count, expected) in [(64, Sent::Tls), (65, Sent::Nothing)] {
+        let policies = (0..count).map(|n| one.replace("name: x", &format!("name: x{n}")));
+        assert_eq!(sent(&cluster(&String::from_iter(policies))), expected);
+    }
+}
+
+#[test]
+fn a_policy_for_an_entry_that_is_not_read_closes_the_host() {
+    let (_, entry) = SHOP.split_once("---").expect("two objects");
+    let copies = (100..300).map(|n| {
+        format!(
+            "---{}",
+            entry.replace("name: bank", &format!("name: copy{n}"))
+        )
+    });
+    let entries = String::from_iter(copies);
+    assert_eq!(sent(&cluster(&entries)), Sent::Plaintext);
+
+    let last =
+        policy("targetRefs: [{group: networking.istio.io, kind: ServiceEntry, name: copy299}]");
+    assert_eq!(sent(&cluster(&(entries + &last))), Sent::Nothing);
+}
+
+#[test]
+fn a_policy_with_a_mistaken_kind_or_group_still_applies() {
+    let valid =
+        policy("targetRefs: [{group: networking.istio.io, kind: ServiceEntry, name: bank}]");
+    for (right, wrong) in [
+        ("TLSPolicy", "TlsPolicy"),
+        ("gateway.networking", "networking"),
+    ] {
+        assert_eq!(
+            sent(&cluster(&valid.replace(right, wrong))),
+            Sent::Tls,
+            "{wrong}"
+        );
+    }
+}
+
+#[test]
+fn tls_for_a_missing_port_is_reported() {
+    let spec = "trafficPolicy: {portLevelSettings: [{port: {number: 443}, tls: {mode: SIMPLE}}]}";
+    let findings = cluster(&rule("shop", "x", spec)).findings(Kind::DestinationRule, "shop/x");
+    assert!(findings.contains("has no port 443"), "{findings}");
 }

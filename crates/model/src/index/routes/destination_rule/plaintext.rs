@@ -9,8 +9,9 @@ use super::{DestinationPort, DestinationRule, MergedRules};
 use crate::index::routes::backend_tls::{mistaken_tls_policy, policy_of_service, targets_of_host};
 use crate::index::state::State;
 use crate::index::workloads::binding::parent_service;
+use crate::index::workloads::hosts::resolve_host;
 use crate::input::route::{ResolveError, matching_names};
-use crate::object::NamespacedName;
+use crate::object::{NamespacedName, Problem};
 
 impl DestinationPort<'_> {
     /// Refuses plaintext if an object that is not applied asks for TLS.
@@ -111,4 +112,21 @@ impl DestinationPort<'_> {
         }
         Ok(())
     }
+}
+
+/// TLS for a port that the host does not have. As in Istio it has no effect, and the usual cause is a `targetPort`.
+pub(super) fn missing_tls_port(
+    state: &State,
+    name: &NamespacedName,
+    rule: &DestinationRule,
+) -> Option<Problem> {
+    let host = rule.host.as_deref().filter(|host| !host.starts_with('*'))?;
+    let ports = resolve_host(state, host, &name.namespace)?.ports;
+    let missing = rule
+        .tls_ports()
+        .find(|number| ports.iter().all(|port| port.port != *number))?;
+    let reason = format!(
+        "{host} has no port {missing}, so these TLS settings have no effect: name the service's port, not its targetPort"
+    );
+    Some(Problem::new("spec.trafficPolicy.portLevelSettings", reason))
 }

@@ -15,6 +15,7 @@ use crate::index::budget::{Charges, Item};
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{Derivation, Work};
 use crate::index::policy::authorization::policy_names;
+use crate::index::routes::clusters::cluster_resources;
 use crate::index::routes::waypoint::{WaypointService, waypoint_resources};
 use crate::index::state::State;
 use crate::index::workloads::addresses::{Claimant, older_endpoint, resolve_vips};
@@ -95,7 +96,12 @@ impl Derivation for EntryResources {
                     ports: &entry.ports,
                     binding: &binding,
                 };
-                let resources = waypoint_resources(state, &at_waypoints, &mut derived.charges);
+                let mut resources = waypoint_resources(state, &at_waypoints, &mut derived.charges);
+                resources.extend(cluster_resources(
+                    state,
+                    &at_waypoints,
+                    &mut derived.charges,
+                ));
                 derived.resources.extend(resources);
             }
             Admission::Refused => {

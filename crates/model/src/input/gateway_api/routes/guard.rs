@@ -63,16 +63,11 @@ pub(crate) fn lost_field(route: &kinds::HTTPRoute) -> Option<&Defect> {
 }
 
 /// The entries of a list of the spec that are under a misspelt or misplaced key.
-fn misplaced<T: DeserializeOwned>(route: &kinds::HTTPRoute, names: &[&str]) -> Vec<T> {
-    let values = route
-        .defects
-        .iter()
-        .filter_map(|defect| match &defect.loss {
-            Loss::Field { key, value } if names.iter().any(|name| resembles(key, name)) => {
-                Some(value)
-            }
-            _ => None,
-        });
+pub(crate) fn misplaced<T: DeserializeOwned>(defects: &[Defect], names: &[&str]) -> Vec<T> {
+    let values = defects.iter().filter_map(|defect| match &defect.loss {
+        Loss::Field { key, value } if names.iter().any(|name| resembles(key, name)) => Some(value),
+        _ => None,
+    });
     let entries = values.flat_map(|value| {
         value
             .as_array()
@@ -103,29 +98,30 @@ pub(crate) fn written_matches(route: &kinds::HTTPRoute) -> Value {
 /// The parents that the route may have meant.
 pub(crate) fn parents(route: &kinds::HTTPRoute) -> Vec<ParentReference> {
     let written = route.spec.parent_refs.iter().cloned();
-    let corrected = |mut reference: ParentReference| {
-        let is_core = matches!(reference.group.as_deref(), None | Some("" | "core" | "v1"));
-        if let Some(kind) = intended_kind(&reference) {
-            (reference.group, reference.kind) = (None, Some(kind.to_owned()));
-        } else if is_core
-            && reference
-                .kind
-                .as_deref()
-                .is_some_and(|kind| resembles(kind, "Service"))
-        {
-            (reference.group, reference.kind) = (Some(String::new()), Some("Service".to_owned()));
-        }
-
-        // A VirtualService names its Gateway in this way.
-        if let Some((namespace, name)) = reference.name.split_once('/') {
-            (reference.namespace, reference.name) = (Some(namespace.to_owned()), name.to_owned());
-        }
-        reference
-    };
     written
-        .chain(misplaced(route, &["parentRefs"]))
-        .map(corrected)
+        .chain(misplaced(&route.defects, &["parentRefs"]))
+        .map(corrected_parent)
         .collect()
+}
+
+pub(crate) fn corrected_parent(mut reference: ParentReference) -> ParentReference {
+    let is_core = matches!(reference.group.as_deref(), None | Some("" | "core" | "v1"));
+    if let Some(kind) = intended_kind(&reference) {
+        (reference.group, reference.kind) = (None, Some(kind.to_owned()));
+    } else if is_core
+        && reference
+            .kind
+            .as_deref()
+            .is_some_and(|kind| resembles(kind, "Service"))
+    {
+        (reference.group, reference.kind) = (Some(String::new()), Some("Service".to_owned()));
+    }
+
+    // A VirtualService names its Gateway in this way.
+    if let Some((namespace, name)) = reference.name.split_once('/') {
+        (reference.namespace, reference.name) = (Some(namespace.to_owned()), name.to_owned());
+    }
+    reference
 }
 
 /// The kind of a parent whose group is wrong, or whose kind is misspelt.
@@ -152,7 +148,7 @@ pub(crate) fn hostnames(route: &kinds::HTTPRoute) -> Vec<String> {
         parse_hostname(host.trim().trim_end_matches('.'))
     };
     written
-        .chain(misplaced(route, &["hostnames", "hosts"]))
+        .chain(misplaced(&route.defects, &["hostnames", "hosts"]))
         .flat_map(|list| {
             Vec::from_iter(
                 list.split([',', ' '])

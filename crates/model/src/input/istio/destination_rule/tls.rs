@@ -50,6 +50,8 @@ pub(super) enum TlsSettings {
     Unset,
     /// No TLS origination. Inside the mesh, HBONE encrypts the traffic.
     Disabled,
+    /// As `Disabled`, but only for endpoints in the mesh.
+    Mesh,
     Originate(wire::Tls),
 }
 
@@ -62,8 +64,12 @@ impl TlsSettings {
     pub(super) fn or<'a>(&'a self, parent: &'a Self) -> Option<&'a wire::Tls> {
         match (self, parent) {
             (Self::Originate(tls), _) | (Self::Unset, Self::Originate(tls)) => Some(tls),
-            (Self::Disabled, _) | (Self::Unset, Self::Unset | Self::Disabled) => None,
+            (Self::Disabled | Self::Mesh | Self::Unset, _) => None,
         }
+    }
+
+    pub(super) fn requires_mesh(&self, parent: &Self) -> bool {
+        matches!((self, parent), (Self::Mesh, _) | (Self::Unset, Self::Mesh))
     }
 }
 
@@ -94,7 +100,8 @@ pub(super) fn parse(
             diag.block(format!("{at}.mode"), reason);
             return TlsSettings::Disabled;
         }
-        None | Some(TlsMode::Disable | TlsMode::IstioMutual) => return TlsSettings::Disabled,
+        None | Some(TlsMode::Disable) => return TlsSettings::Disabled,
+        Some(TlsMode::IstioMutual) => return TlsSettings::Mesh,
         Some(TlsMode::Simple) => false,
         Some(TlsMode::Mutual) => true,
         Some(mode @ TlsMode::Unknown(_)) => {

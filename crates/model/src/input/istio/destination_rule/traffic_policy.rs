@@ -22,6 +22,7 @@ impl PolicySpec<'_> {
     pub(super) fn to_proto(self, at: &str, diag: &mut Diagnostics) -> wire::TrafficPolicy {
         wire::TrafficPolicy {
             proxy_protocol: None,
+            requires_mesh_tls: false,
             load_balancer: self
                 .balancer
                 .map(|spec| balancer(spec, &format!("{at}.loadBalancer"), diag)),

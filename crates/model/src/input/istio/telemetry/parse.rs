@@ -7,10 +7,9 @@ use kinds::extension::{LogSelector, ProviderReference, TagOperation, WorkloadMod
 use kinds::{UnknownFields, extension};
 use proto::waypoint as wire;
 
-use super::{
-    AccessLogging, ProviderRef, Signal, Telemetry, TelemetryScope, Tracing, TrafficMode, expression,
-};
+use super::{AccessLogging, ProviderRef, Signal, Telemetry, TelemetryScope, Tracing, TrafficMode};
 use crate::input::istio::target_refs::parse_targets;
+use crate::input::route::check_regex;
 use crate::object::{Parsed, Problem, created, namespace_of};
 
 /// The maximum length of a tag name.
@@ -153,7 +152,7 @@ fn access_log(spec: &extension::AccessLogging, at: &str, diag: &mut Diagnostics)
     let filter = spec.filter.as_ref();
     let text = filter.and_then(|filter| filter.expression.as_deref());
     let filter = text.filter(|text| !text.is_empty()).and_then(|text| {
-        let parsed = expression::filter(text);
+        let parsed = attributes::cel::filter(text, check_regex);
         let report = |error: &String| {
             let reason = format!("{error}; everything is logged");
             diag.warn(format!("{at}.filter.expression"), reason);
@@ -322,7 +321,7 @@ fn metric(
         let value = change.value.as_deref().unwrap_or_default();
         match &change.operation {
             Some(TagOperation::Remove) => parsed.removed_tags.push(tag.clone()),
-            None | Some(TagOperation::Upsert) => match expression::parse(value) {
+            None | Some(TagOperation::Upsert) => match attributes::cel::parse(value, check_regex) {
                 Ok(value) => {
                     parsed.tags.insert(tag.clone(), value);
                 }

@@ -3,7 +3,8 @@
 use serde_json::{Value, json};
 use wire::access_log::Format;
 
-use super::expression::describe;
+use attributes::cel::describe;
+
 use super::*;
 use crate::object::Parsed;
 

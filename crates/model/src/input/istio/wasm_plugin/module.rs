@@ -1,9 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Validates a plugin's module, configuration and environment. No error quotes a URL or a value, which may be secret.
 
+use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::extension::{PullPolicy, WasmConfig};
 use proto::waypoint as wire;
 use serde_json::Value;
+use xxhash_rust::xxh64::xxh64;
 
 use super::{UNKNOWN_FIELD, not_one_of};
 use crate::object::{NamespacedName, Problem};
@@ -97,6 +99,19 @@ pub(super) fn parse(
         message,
         pull_secret,
     }
+}
+
+/// Changes with the labels and annotations. Istio uses the resource version, which each write of the status would change.
+pub(super) fn metadata_hash(metadata: &ObjectMeta) -> u32 {
+    let pairs = metadata
+        .labels
+        .iter()
+        .chain(&metadata.annotations)
+        .flatten();
+    let own = pairs.filter(|(key, _)| *key != "kubectl.kubernetes.io/last-applied-configuration");
+    own.fold(0, |hash, (key, value)| {
+        xxh64(value.as_bytes(), xxh64(key.as_bytes(), hash))
+    }) as u32
 }
 
 /// The URL with its scheme, which is `oci` by default.

@@ -13,10 +13,11 @@ const DOCKER_HUB: &str = "docker.io";
 const MAX_BYTES: usize = 16 << 10;
 
 /// The credentials for an `oci://` URL. Of several entries, the one with the longest matching path is used.
+/// Without one, or with an empty one, the image is pulled anonymously, as in Istio.
 pub(crate) fn credentials(
     secret: &kinds::Secret,
     url: &str,
-) -> Result<wire::RegistryCredentials, String> {
+) -> Result<Option<wire::RegistryCredentials>, String> {
     if secret.secret_type.as_deref() != Some(TYPE) {
         return Err(format!("its type is not {TYPE}"));
     }
@@ -24,6 +25,9 @@ pub(crate) fn credentials(
     let config: Value =
         serde_json::from_str(&config).map_err(|_| format!("its {KEY} is not JSON"))?;
     let (registry, repository) = split_image(url.trim_start_matches("oci://"));
+    if !matches!(config["auths"], Value::Object(_) | Value::Null) {
+        return Err(format!("auths in its {KEY} is not an object"));
+    }
     let entries = config["auths"].as_object().into_iter().flatten();
     let matching = entries.filter_map(|(key, entry)| {
         let (host, path) = split_key(key);
@@ -31,13 +35,13 @@ pub(crate) fn credentials(
         let is_parent = path.is_empty() || rest.is_empty() || rest.starts_with(['/', ':', '@']);
         (host.eq_ignore_ascii_case(registry) && is_parent).then_some((path.len(), entry))
     });
-    let (_, entry) = matching
-        .max_by_key(|(length, _)| *length)
-        .ok_or("it has no entry for the image's registry")?;
+    let Some((_, entry)) = matching.max_by_key(|(length, _)| *length) else {
+        return Ok(None);
+    };
     parse_entry(entry).map_err(|error| format!("its entry for the image's registry {error}"))
 }
 
-fn parse_entry(entry: &Value) -> Result<wire::RegistryCredentials, &'static str> {
+fn parse_entry(entry: &Value) -> Result<Option<wire::RegistryCredentials>, &'static str> {
     let text = |key: &str| entry[key].as_str().unwrap_or_default().to_owned();
     let (mut username, mut password) = (text("username"), text("password"));
     let (auth, token) = (text("auth"), text("registrytoken"));
@@ -50,17 +54,18 @@ fn parse_entry(entry: &Value) -> Result<wire::RegistryCredentials, &'static str>
         let pair = pair.ok_or("has an auth that is not name:password in base64")?;
         (username, password) = (pair.0.to_owned(), pair.1.to_owned());
     }
-    if password.is_empty() && token.is_empty() {
-        return Err("has no password, auth or registrytoken");
-    }
-    if username.len() + password.len() + token.len() > MAX_BYTES {
-        return Err("is too long");
-    }
-    Ok(wire::RegistryCredentials {
+
+    let credentials = wire::RegistryCredentials {
         username,
         password,
         token,
-    })
+        identity_token: text("identitytoken"),
+    };
+    match prost::Message::encoded_len(&credentials) {
+        0 => Ok(None),
+        1..=MAX_BYTES => Ok(Some(credentials)),
+        _ => Err("is too long"),
+    }
 }
 
 /// The registry of an image, and the rest. As in Docker, a first part that is no host name is a Docker Hub user.

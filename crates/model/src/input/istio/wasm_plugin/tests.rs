@@ -86,13 +86,15 @@ fn an_invalid_field_is_named_without_its_secret_and_stops_the_plugin() {
     }
 }
 
-fn credentials(config: &str, url: &str) -> Result<String, String> {
+fn credentials(config: &str, url: &str) -> Result<Option<String>, String> {
     let secret = json!({"type": "kubernetes.io/dockerconfigjson", "stringData": {".dockerconfigjson": config}});
     let found = pull_secret::credentials(&serde_json::from_value(secret).unwrap(), url)?;
-    Ok(format!(
-        "{} {} {}",
-        found.username, found.password, found.token
-    ))
+    Ok(found.map(|found| {
+        format!(
+            "{} {} {}{}",
+            found.username, found.password, found.token, found.identity_token
+        )
+    }))
 }
 
 #[test]
@@ -102,6 +104,8 @@ fn only_the_entry_for_the_image_is_taken_from_a_pull_secret() {
         "a.com/team": {"auth": "dGVhbToyOjI="},
         "https://index.docker.io/v1/": {"username": "hub", "password": "3"},
         "localhost:5000": {"registrytoken": "4"},
+        "c.com": {"identitytoken": "5"},
+        "d.com": {},
     }});
     for (url, expected) in [
         ("oci://a.com/x:1", Some("all 1 ")),
@@ -109,12 +113,14 @@ fn only_the_entry_for_the_image_is_taken_from_a_pull_secret() {
         ("oci://a.com/teams/x", Some("all 1 ")),
         ("oci://user/x", Some("hub 3 ")),
         ("oci://localhost:5000/x", Some("  4")),
+        ("oci://c.com/x", Some("  5")),
+        ("oci://d.com/x", None),
         ("oci://a.com.b.com/x", None),
         ("oci://a.com:444/x", None),
         ("oci://a.com@b.com/x", None),
     ] {
         assert_eq!(
-            credentials(&config.to_string(), url).ok().as_deref(),
+            credentials(&config.to_string(), url).unwrap().as_deref(),
             expected,
             "{url}"
         );

@@ -1,0 +1,221 @@
+// SPDX-License-Identifier: Apache-2.0
+//! A proxy's own calls get the rules that its namespace sees, and no other namespace's.
+
+use kinds::Kind;
+use l7_rules::cluster::{ClusterError, ClusterName, Clusters, HostClusters};
+use model::output::xds::{ResourceType, proxies_of};
+use prost::Message as _;
+use proto::waypoint as wire;
+
+use super::{Cluster, manifests};
+
+const BANK: &str = "
+apiVersion: networking.istio.io/v1
+kind: ServiceEntry
+metadata: {name: bank, namespace: bank}
+spec: {hosts: [bank.example], resolution: DNS, ports: [{name: http, number: 80, protocol: HTTP2}]}
+";
+const TLS: &str = "trafficPolicy: {tls: {mode: SIMPLE}}";
+
+fn waypoint(namespace: &str) -> String {
+    format!(
+        "---
+apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {{name: wp, namespace: {namespace}}}
+spec:
+  gatewayClassName: istio-waypoint
+  listeners: [{{name: mesh, port: 15008, protocol: HBONE, allowedRoutes: {{namespaces: {{from: All}}}}}}]
+status: {{addresses: [{{type: Hostname, value: wp.{namespace}.svc.cluster.local}}]}}
+"
+    )
+}
+
+fn plugin(namespace: &str, target: &str) -> String {
+    format!(
+        "---
+apiVersion: extensions.istio.io/v1alpha1
+kind: WasmPlugin
+metadata: {{name: a, namespace: {namespace}}}
+spec: {{url: 'file:///a', targetRefs: [{{{target}}}]}}
+"
+    )
+}
+
+fn with_plugin(namespace: &str) -> String {
+    waypoint(namespace)
+        + &plugin(
+            namespace,
+            "group: gateway.networking.k8s.io, kind: Gateway, name: wp",
+        )
+}
+
+fn rule(namespace: &str, spec: &str) -> String {
+    format!(
+        "---
+apiVersion: networking.istio.io/v1
+kind: DestinationRule
+metadata: {{name: a, namespace: {namespace}}}
+spec: {{host: '*.example', {spec}}}
+"
+    )
+}
+
+/// Whether a proxy in the namespace `proxy` uses TLS for a call of the namespace `caller`.
+fn uses_tls(cluster: &Cluster, proxy: &str, caller: &str) -> Result<bool, ClusterError> {
+    let mut all = Clusters::default();
+    for (key, body) in &cluster.resources {
+        let message = match key.kind {
+            ResourceType::Clusters => wire::Clusters::decode(&**body).expect("decodes"),
+            ResourceType::CallerClusters if key.waypoint == Some(proxies_of(proxy)) => {
+                wire::CallerClusters::decode(&**body)
+                    .expect("decodes")
+                    .clusters
+                    .expect("is set")
+            }
+            _ => continue,
+        };
+        all.insert(key.name.clone(), HostClusters::compile(&key.name, message));
+    }
+
+    let name = ClusterName {
+        host: "bank.example",
+        port: 80,
+        subset: "",
+    };
+    Ok(all
+        .find("bank", name, caller)?
+        .ok_or(ClusterError::Missing)?
+        .policy
+        .tls
+        .is_some())
+}
+
+#[test]
+fn a_mesh_without_plugins_or_providers_has_no_clusters() {
+    let mut cluster = Cluster::of(&[BANK, &with_plugin("shop")].concat());
+    assert_eq!(cluster.names(ResourceType::Clusters), ["bank/bank.example"]);
+    cluster.delete(Kind::WasmPlugin, "shop/a");
+    assert_eq!(cluster.names(ResourceType::Clusters), [""; 0]);
+}
+
+#[test]
+fn a_rule_applies_to_the_callers_that_see_it() {
+    let mut cluster = Cluster::of(&[BANK, &with_plugin("shop"), &with_plugin("edge")].concat());
+    for (namespace, export_to, expected) in [
+        ("bank", "*", [true, true]),
+        ("istio-system", "*", [true, true]),
+        ("bank", "edge", [false, true]),
+        ("shop", "*", [true, false]),
+        ("other", "*", [false, false]),
+    ] {
+        cluster.apply(&manifests(&rule(
+            namespace,
+            &format!("exportTo: ['{export_to}'], {TLS}"),
+        )));
+        let actual = ["shop", "edge"].map(|caller| uses_tls(&cluster, caller, caller));
+        assert_eq!(actual, expected.map(Ok), "{namespace} to {export_to}");
+        cluster.delete(Kind::DestinationRule, &format!("{namespace}/a"));
+    }
+}
+
+#[test]
+fn a_foreign_plugin_gets_the_private_rule_of_its_namespace() {
+    let service = "---
+apiVersion: v1
+kind: Service
+metadata: {name: web, namespace: bank, labels: {istio.io/use-waypoint: wp, istio.io/use-waypoint-namespace: shared}}
+spec: {clusterIP: 10.96.0.1, ports: [{name: http, port: 80}]}
+";
+    let plugin = plugin("bank", "group: '', kind: Service, name: web");
+    let cluster = Cluster::of(
+        &[
+            BANK,
+            service,
+            &waypoint("shared"),
+            &plugin,
+            &rule("bank", &format!("exportTo: [.], {TLS}")),
+        ]
+        .concat(),
+    );
+    assert_eq!(uses_tls(&cluster, "shared", "bank"), Ok(true));
+}
+
+#[test]
+fn a_mistaken_rule_refuses_the_call() {
+    let cluster = Cluster::of(
+        &[
+            BANK,
+            &with_plugin("shop"),
+            &rule("shop", "trafficPolicy: {tls: {mdoe: SIMPLE}}"),
+        ]
+        .concat(),
+    );
+    assert!(matches!(
+        uses_tls(&cluster, "shop", "shop"),
+        Err(ClusterError::Refused(_))
+    ));
+}
+
+#[test]
+fn a_collector_that_needs_tls_gets_no_plaintext() {
+    let logging = "---
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: istio, namespace: istio-system}
+data: {mesh: 'extensionProviders: [{name: logs, envoyOtelAls: {service: bank.example, port: 80}}]'}
+---
+apiVersion: telemetry.istio.io/v1
+kind: Telemetry
+metadata: {name: logs, namespace: shop}
+spec: {accessLogging: [{providers: [{name: logs}]}]}
+";
+    let ztunnel_exports = |cluster: &Cluster| {
+        let all = cluster.decoded::<proto::telemetry::ConnectionLogs>(ResourceType::ConnectionLogs);
+        all.iter()
+            .flat_map(|logs| &logs.sent)
+            .any(|logs| !logs.collectors.is_empty())
+    };
+    let hidden = BANK.replace("DNS,", "DNS, exportTo: [.],");
+    for (entry, rule) in [
+        (BANK, rule("bank", TLS)),
+        (BANK, rule("shop", TLS)),
+        (&hidden, rule("bank", &format!("exportTo: [.], {TLS}"))),
+    ] {
+        let mut cluster = Cluster::of(&[entry, logging].concat());
+        assert!(ztunnel_exports(&cluster));
+
+        cluster.apply(&manifests(&rule));
+        assert_eq!(uses_tls(&cluster, "shop", "shop"), Ok(true), "{rule}");
+        assert!(!ztunnel_exports(&cluster), "{rule}");
+        assert!(
+            cluster
+                .findings(Kind::Telemetry, "shop/logs")
+                .contains("needs TLS")
+        );
+    }
+}
+
+#[test]
+fn a_policy_reports_that_its_provider_cannot_be_called() {
+    let custom = "---
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: istio, namespace: istio-system}
+data: {mesh: 'extensionProviders: [{name: bank, envoyExtAuthzHttp: {service: bank.example, port: 80}}]'}
+---
+apiVersion: security.istio.io/v1
+kind: AuthorizationPolicy
+metadata: {name: a, namespace: shop}
+spec: {action: CUSTOM, provider: {name: bank}, rules: [{}], targetRefs: [{group: gateway.networking.k8s.io, kind: Gateway, name: wp}]}
+";
+    let mistaken = rule("shop", "trafficPolicy: {tls: {mdoe: SIMPLE}}");
+    let cluster = Cluster::of(&[BANK, &waypoint("shop"), custom, &mistaken].concat());
+    let conditions = cluster
+        .index
+        .conditions(&super::key(Kind::AuthorizationPolicy, "shop/a"));
+    assert!(
+        format!("{conditions:?}").contains("cannot be called"),
+        "{conditions:?}"
+    );
+}

@@ -1,0 +1,54 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Fixture: a service whose cluster asks for TLS.
+
+use l7_rules::cluster::HostClusters;
+use proto::waypoint as wire;
+use tokio::net::TcpListener;
+use tokio::task::JoinHandle;
+use tokio_rustls::LazyConfigAcceptor;
+
+use crate::harness::{TestEnv, host};
+
+/// Adds the service. The task returns the SNI and the ALPN protocols of its first connection, and then closes it.
+pub(crate) async fn add_tls_service(env: &mut TestEnv, name: &str) -> JoinHandle<String> {
+    let listener = TcpListener::bind(("127.0.0.3", 0)).await.unwrap();
+    env.add_service(name, &[listener.local_addr().unwrap()]);
+
+    let tls = wire::Tls {
+        server_name: "tls.example".into(),
+        insecure_skip_verify: true,
+        ..wire::Tls::default()
+    };
+    let cluster = wire::Cluster {
+        port: 80,
+        traffic_policy: Some(wire::TrafficPolicy {
+            tls: Some(tls),
+            ..wire::TrafficPolicy::default()
+        }),
+        ..wire::Cluster::default()
+    };
+    let resource = format!("shop/{}", host(name));
+    let clusters = HostClusters::compile(
+        &resource,
+        wire::Clusters {
+            clusters: vec![cluster],
+            refusal: String::new(),
+        },
+    );
+    env.state
+        .update_clusters(vec![(resource.into(), clusters)], &[]);
+
+    tokio::spawn(async move {
+        let (socket, _) = listener.accept().await.unwrap();
+        let started = LazyConfigAcceptor::new(Default::default(), socket)
+            .await
+            .unwrap();
+        let hello = started.client_hello();
+        let protocols = Vec::from_iter(hello.alpn().into_iter().flatten()).join(&b',');
+        format!(
+            "{} {}",
+            hello.server_name().unwrap(),
+            protocols.escape_ascii()
+        )
+    })
+}
