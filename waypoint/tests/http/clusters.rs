@@ -16,6 +16,7 @@ pub(crate) async fn add_tls_service(env: &mut TestEnv, name: &str) -> JoinHandle
 
     let tls = wire::Tls {
         server_name: "tls.example".into(),
+        auto_sni: true,
         insecure_skip_verify: true,
         ..wire::Tls::default()
     };

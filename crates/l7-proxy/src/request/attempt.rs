@@ -574,10 +574,14 @@ impl Forwarder<'_> {
             reach: self.peer.reach,
             caller: client.and_then(|peer| peer.identity.as_ref()),
             client: client.map(|peer| peer.balancing_address()),
-            // A client must not influence where the waypoint's own requests go.
-            requested: client.map_or_else(ClientTarget::default, |peer| {
-                peer.requested(self.target.host.as_deref())
-            }),
+            // A client must not influence where the waypoint's own requests go. Only a plugin's has a host.
+            requested: match client {
+                Some(peer) => peer.requested(self.target.host.as_deref()),
+                None => ClientTarget {
+                    host: self.target.host.as_deref(),
+                    ..ClientTarget::default()
+                },
+            },
         };
         failover::pick(proxy, self.peer.worker, &proxy.state.read(), input)
     }

@@ -109,3 +109,11 @@ async fn grpc_calls_and_streams_deliver_messages_and_status() {
         assert_eq!(env.send(vip, request).await.body, expected);
     }
 }
+
+#[tokio::test]
+async fn the_authority_of_a_callout_is_its_default_sni() {
+    let (mut env, vip) = setup().await;
+    let hello = crate::clusters::add_tls_service(&mut env, "idp").await;
+    act(&env, vip, &format!("call {}", cluster("idp"))).await;
+    assert_eq!(hello.await.unwrap().split(' ').next(), Some("callout"));
+}
