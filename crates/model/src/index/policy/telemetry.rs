@@ -223,7 +223,7 @@ fn ztunnel_sink(state: &State, name: &str, namespace: &str) -> Result<Sink, Stri
 }
 
 const ZTUNNEL_HAS_NO_TLS: &str =
-    "needs TLS, so it gets the logs of waypoints and gateways, but not those of ztunnel";
+    "needs TLS, which only waypoints and gateways originate, so it gets no logs of ztunnel";
 
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct TelemetryStatus(NamespacedName);

@@ -446,8 +446,16 @@ impl<'a> DestinationPort<'a> {
     /// Returns the visible rules with the most specific host in the first namespace that has any. The oldest comes first.
     fn competing_rules(self, state: &State) -> Vec<(&NamespacedName, &DestinationRule)> {
         let names: Vec<_> = matching_names(self.host).collect();
-        for namespace in self.search_order(state) {
+        let last = self.search_order(state).count() - 1;
+        for (position, namespace) in self.search_order(state).enumerate() {
             let is_visible = |rule: &DestinationRule| {
+                // As in Istio, a default for the whole mesh comes last, also for a client in the root namespace.
+                if namespace == state.root_namespace()
+                    && position < last
+                    && rule.is_exported_wildcard(namespace)
+                {
+                    return false;
+                }
                 let hosting = self.waypoint.into_iter().chain([self.namespace]);
                 let mut viewers = hosting.filter(|_| self.is_served).chain([self.client]);
                 !rule.selects_clients

@@ -152,6 +152,12 @@ impl DestinationRule {
             || self.policy.any_tls().is_some()
     }
 
+    /// Whether its host is a wildcard, and other namespaces than its own see it.
+    pub(crate) fn is_exported_wildcard(&self, own: &str) -> bool {
+        let is_private = matches!(&self.export_to[..], [only] if only == "." || only == own);
+        !is_private && self.host.as_ref().is_some_and(|host| host.starts_with('*'))
+    }
+
     /// The ports whose own settings originate TLS.
     pub(crate) fn tls_ports(&self) -> impl Iterator<Item = u16> {
         let ports = self.policy.ports.iter();

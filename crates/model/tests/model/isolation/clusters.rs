@@ -219,3 +219,17 @@ spec: {action: CUSTOM, provider: {name: bank}, rules: [{}], targetRefs: [{group:
         "{conditions:?}"
     );
 }
+
+#[test]
+fn the_rule_of_a_host_overrides_a_mesh_wide_default_in_the_root_namespace_too() {
+    let exception = rule("bank", "trafficPolicy: {tls: {mode: DISABLE}}");
+    for (export, expected) in [("'*'", false), (".", true)] {
+        let default = rule("istio-system", &format!("exportTo: [{export}], {TLS}"));
+        let cluster =
+            Cluster::of(&[BANK, &with_plugin("istio-system"), &default, &exception].concat());
+        assert_eq!(
+            uses_tls(&cluster, "istio-system", "istio-system"),
+            Ok(expected)
+        );
+    }
+}
