@@ -106,7 +106,9 @@ pub(crate) fn classify(api_version: &str, name: &str) -> KindSupport {
             let mut security = Kind::ALL
                 .iter()
                 .filter(|kind| kind.is_security() || kind.is_plugin());
-            match security.find(|kind| kind.as_str() == name) {
+            match security.find(|kind| {
+                kind.as_str() == name || kind.is_plugin() && resembles(name, kind.as_str())
+            }) {
                 Some(kind) => KindSupport::UnknownVersion(*kind),
                 None if group == SECURITY_GROUP => KindSupport::UnknownSecurityKind,
                 None => KindSupport::UnknownKind,

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The hosts that a refused listener keeps, so that no other listener serves its clients with weaker settings.
 
+use std::collections::BTreeSet;
 use std::net::IpAddr;
 
 use kinds::restriction::resembles;
@@ -21,29 +22,27 @@ pub(crate) struct HeldHost {
 /// The listeners of one object that may ask for client certificates, and whose port or hostname cannot be read.
 ///
 /// Any wildcard of the same object could get their clients and their routes, so those are refused as well.
-#[derive(Debug, Default)]
+#[derive(Debug, Default, Clone, PartialEq)]
 pub(crate) struct UnknownHosts {
     /// `None` if the port is unknown too.
-    ports: Vec<Option<u16>>,
+    ports: BTreeSet<Option<u16>>,
 }
 
 impl UnknownHosts {
     pub(crate) const REASON: &str = "its wildcard may cover a host that asks for client certificates, and whose port or name cannot be read";
 
     pub(crate) fn add(&mut self, port: Option<u16>) {
-        if !self.ports.contains(&port) {
-            self.ports.push(port);
-        }
+        self.ports.insert(port);
+    }
+
+    pub(crate) fn merge(&mut self, other: &Self) {
+        self.ports.extend(&other.ports);
     }
 
     /// Whether a listener with this port and hostname could get their clients.
     pub(crate) fn may_be_served_by(&self, port: u16, hostname: &str) -> bool {
         let is_wildcard = hostname.is_empty() || hostname.starts_with('*');
-        is_wildcard
-            && self
-                .ports
-                .iter()
-                .any(|unknown| unknown.is_none_or(|unknown| unknown == port))
+        is_wildcard && (self.ports.contains(&None) || self.ports.contains(&Some(port)))
     }
 }
 

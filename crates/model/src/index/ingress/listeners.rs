@@ -18,7 +18,7 @@ use crate::input::gateway_api::listener::{Listener, Refusal};
 use crate::input::gateway_api::report::{
     ACCEPTED, CONFLICTED, PENDING, PROGRAMMED, RESOLVED_REFS, holds, unless,
 };
-use crate::input::held_host::HeldHost;
+use crate::input::held_host::{HeldHost, UnknownHosts};
 use crate::object::NamespacedName;
 use crate::status::{Condition, Verdict, condition, summarize};
 
@@ -176,7 +176,11 @@ impl<'a> Builder<'a> {
         let mut sets: Vec<_> = state.ingress.gateways.sets_of(gateway).collect();
         sets.sort_by_cached_key(|(name, set)| (set.created, name.to_string()));
 
+        let mut nameless = UnknownHosts::default();
         for (name, set) in sets {
+            if name.namespace == gateway.namespace {
+                nameless.merge(&set.nameless);
+            }
             let allowed = self.spec.set_namespaces.as_ref();
             let mut listeners = Vec::new();
             let is_allowed =
@@ -219,6 +223,14 @@ impl<'a> Builder<'a> {
                 listeners,
             };
             self.resolved.sets.insert(name.clone(), status);
+        }
+
+        // Without a certificate, a listener refuses all clients.
+        for listener in &mut self.resolved.message.listeners {
+            let port = u16::try_from(listener.port).unwrap_or_default();
+            if listener.tls.is_some() && nameless.may_be_served_by(port, &listener.hostname) {
+                listener.tls = Some(wire::ServerTls::default());
+            }
         }
     }
 

@@ -27,6 +27,8 @@ pub(crate) struct Gateway {
     /// How ztunnel forwards traffic to its pods, if they are captured.
     pub binding: Option<ApplicationTunnel>,
     pub listeners: Vec<Listener>,
+    /// Whether a mistake may exclude namespaces that a listener was meant to admit.
+    pub has_mistaken_consent: bool,
     /// Set if it is a gateway to another network.
     pub network_gateway: Option<NetworkGateway>,
     /// Whether its waypoints name the deciding policy rule in their responses.
@@ -86,7 +88,7 @@ pub(crate) enum AllowedNamespaces {
     All,
     /// Those with matching labels.
     Selected(Selector),
-    /// None, because the selector has an unknown operator.
+    /// None, because the selector is invalid.
     InvalidSelector,
 }
 
@@ -104,6 +106,7 @@ pub(crate) fn parse(gateway: &kinds::Gateway) -> Parsed<Gateway> {
     let mut problems = Vec::new();
     let status = gateway.status.as_ref();
     let addresses = status.map(|s| s.addresses.as_slice()).unwrap_or_default();
+    let listeners = listeners(&gateway.spec.listeners, &mut problems);
     let value = Gateway {
         class: gateway.spec.gateway_class_name.clone(),
         readiness: if addresses.is_empty() {
@@ -116,7 +119,8 @@ pub(crate) fn parse(gateway: &kinds::Gateway) -> Parsed<Gateway> {
             .and_then(|text| parse_waypoint_for(text, &mut problems)),
         binding: annotation(meta, wellknown::INBOUND_BINDING)
             .and_then(|text| parse_binding(text, &mut problems)),
-        listeners: listeners(&gateway.spec.listeners, &mut problems),
+        has_mistaken_consent: has_mistaken_consent(gateway, &listeners),
+        listeners,
         network_gateway: network_gateway::parse(gateway, &mut problems),
         explain_policies: annotation(meta, wellknown::EXPLAIN_POLICIES) == Some("true"),
         trusted_gateways: annotation(meta, wellknown::TRUSTED_GATEWAYS)
@@ -125,6 +129,28 @@ pub(crate) fn parse(gateway: &kinds::Gateway) -> Parsed<Gateway> {
         service_account: super::names::service_account(gateway),
     };
     Parsed { value, problems }
+}
+
+fn has_mistaken_consent(gateway: &kinds::Gateway, listeners: &[Listener]) -> bool {
+    let is_lost = |defect: &kinds::Defect| match &defect.loss {
+        kinds::Loss::Field { value, .. } => {
+            defect.field.contains("allowedRoutes") || value.to_string().contains("\"from\"")
+        }
+        kinds::Loss::Nothing | kinds::Loss::Spec => false,
+    };
+    let is_invalid = |(spec, listener): (&kinds::Listener, &Listener)| {
+        let written = spec
+            .allowed_routes
+            .as_ref()
+            .and_then(|routes| routes.namespaces.as_ref()?.from.as_deref());
+        match listener.allowed_namespaces {
+            AllowedNamespaces::InvalidSelector => true,
+            AllowedNamespaces::Same => written.is_some_and(|from| from != "Same"),
+            AllowedNamespaces::All | AllowedNamespaces::Selected(_) => false,
+        }
+    };
+    gateway.defects.iter().any(is_lost)
+        || gateway.spec.listeners.iter().zip(listeners).any(is_invalid)
 }
 
 /// An invalid entry stays in the list, where it matches no client: an empty list would restrict nothing.

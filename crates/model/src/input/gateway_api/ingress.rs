@@ -11,7 +11,7 @@ use super::gateway::AllowedNamespaces;
 use super::listener::{self, CoreReference, Listener, ParsedListeners, TerminateMode};
 use super::names;
 use super::routes::guard;
-use crate::input::held_host::HeldHost;
+use crate::input::held_host::{HeldHost, UnknownHosts};
 use crate::input::route::reference::gateway_kind;
 use crate::object::{NamespacedName, Problem, created, namespace_of};
 use crate::wellknown;
@@ -63,6 +63,7 @@ pub(crate) struct ListenerSet {
     pub gateway: NamespacedName,
     /// Whether the reference to that Gateway has a mistake, which keeps the set from attaching.
     pub has_mistaken_parent: bool,
+    pub nameless: UnknownHosts,
     pub listeners: Vec<Listener>,
     pub held_hosts: Vec<HeldHost>,
     /// Its unsupported fields.
@@ -166,6 +167,7 @@ fn keep_passthrough(parsed: &mut ParsedListeners) {
     let ParsedListeners {
         listeners,
         held_hosts,
+        ..
     } = parsed;
     listeners.retain(|listener| {
         listener.protocol == Ok(Protocol::TlsPassthrough) && listener.port != HBONE_PORT
@@ -276,6 +278,7 @@ pub(crate) fn parse_set(set: &kinds::ListenerSet) -> Option<ListenerSet> {
     let mut problems = Vec::new();
     let parsed = listener::parse_all(&set.spec.listeners, namespace, &set.defects, &mut problems);
     Some(ListenerSet {
+        nameless: parsed.nameless,
         has_mistaken_parent: parent != written_parent(set),
         uid: meta.uid.clone().unwrap_or_default(),
         generation: meta.generation,

@@ -73,6 +73,8 @@ pub(crate) struct ParsedListeners {
     pub listeners: Vec<Listener>,
     /// The hosts of those that are refused or ignored.
     pub held_hosts: Vec<HeldHost>,
+    /// Those that ask for client certificates, and whose text has no hostname at all.
+    pub nameless: UnknownHosts,
 }
 
 /// A reference to a Secret or a ConfigMap.
@@ -193,9 +195,11 @@ pub(crate) fn parse_all(
                 Some(host) => parsed.held_hosts.push(host),
                 None if asks_for_certificates => {
                     unknown_hosts.add(usable_port(spec));
-                    parsed
-                        .held_hosts
-                        .extend(intended_hosts(&as_written(spec, lost)));
+                    let intended = intended_hosts(&as_written(spec, lost));
+                    if intended.is_empty() {
+                        parsed.nameless.add(usable_port(spec));
+                    }
+                    parsed.held_hosts.extend(intended);
                 }
                 None => {}
             }

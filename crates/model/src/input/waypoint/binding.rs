@@ -7,14 +7,18 @@ use proto::workload::{ApplicationTunnel, GatewayAddress, NamespacedHostname, Wei
 
 use super::WaypointChoice;
 use crate::input::gateway_api::gateway::{
-    Address, Class, Gateway, Readiness, SameNamespace, WaypointFor,
+    Address, Class, Gateway, Listener, Readiness, SameNamespace, WaypointFor,
 };
 use crate::input::istio::mesh_config::Visibility;
 use crate::mesh::network_address;
 use crate::object::{Labels, NamespacedName};
+use crate::wellknown;
 
 /// The HBONE port of waypoints, regardless of their listeners.
 pub(crate) const HBONE_PORT: u16 = 15008;
+
+/// The host of a waypoint that no proxy can find, so that each refuses the traffic.
+const UNREACHABLE_WAYPOINT: &str = "invalid-listener.waypoint.invalid";
 
 /// The kind of destination, which determines the waypoints that may serve it.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -98,6 +102,8 @@ pub(crate) enum BindError {
     NotReady,
     /// Its listener doesn't admit the object's namespace.
     AttachmentDenied,
+    /// The same, possibly because of a mistake. The traffic is refused, as it would otherwise skip its policies.
+    InvalidListener,
     /// It does not serve this kind of object.
     UnsupportedTrafficType,
     /// The object is visible only in its own namespace, and the waypoint is in another.
@@ -149,15 +155,17 @@ pub(crate) fn bind(
     let Some(found) = found.filter(|found| found.gateway.readiness == Readiness::Ready) else {
         return reject(gateway, BindError::NotReady);
     };
-    if !found.admits(&gateway, target) {
-        return reject(gateway, BindError::AttachmentDenied);
-    }
     let is_served = match (found.waypoint_for(), target.kind) {
         (WaypointFor::All, _)
         | (WaypointFor::Services, DestinationKind::Service)
         | (WaypointFor::Workloads, DestinationKind::Workload) => true,
         (WaypointFor::Nothing | WaypointFor::Services | WaypointFor::Workloads, _) => false,
     };
+    match found.admit(&gateway, target) {
+        Ok(()) => {}
+        Err(reason) if is_served => return reject(gateway, reason),
+        Err(_) => return reject(gateway, BindError::AttachmentDenied),
+    }
     if !is_served {
         // A namespace's label applies only to the kinds of object that its waypoint serves.
         return if source == LabelSource::Namespace && target.kind == DestinationKind::Workload {
@@ -257,7 +265,7 @@ impl GatewayWithClass<'_> {
             .or_else(|| self.class.and_then(|class| class.binding))
     }
 
-    fn admits(&self, gateway: &NamespacedName, target: BindTarget<'_>) -> bool {
+    fn admit(&self, gateway: &NamespacedName, target: BindTarget<'_>) -> Result<(), BindError> {
         let same = if *gateway.namespace == *target.namespace {
             SameNamespace::Yes
         } else {
@@ -275,9 +283,17 @@ impl GatewayWithClass<'_> {
                 listener.protocol == "HBONE" && listener.port == i32::from(HBONE_PORT)
             })
         };
+        let allows = |listener: &Listener| listener.allowed_namespaces.allows(same, target.labels);
         match tunnel_listener.or_else(hbone) {
-            Some(listener) => listener.allowed_namespaces.allows(same, target.labels),
-            None => same == SameNamespace::Yes,
+            Some(listener) if allows(listener) => Ok(()),
+            None if same == SameNamespace::Yes => Ok(()),
+            None if self.gateway.class == wellknown::WAYPOINT_CLASS
+                && listeners.iter().any(allows) =>
+            {
+                Err(BindError::InvalidListener)
+            }
+            _ if self.gateway.has_mistaken_consent => Err(BindError::InvalidListener),
+            _ => Err(BindError::AttachmentDenied),
         }
     }
 }
@@ -287,6 +303,16 @@ impl Binding {
     pub(crate) fn address(&self) -> Option<GatewayAddress> {
         match self {
             Self::Bound { address, .. } => address.clone(),
+            Self::Rejected {
+                gateway,
+                reason: BindError::InvalidListener,
+            } => Some(GatewayAddress {
+                destination: Some(Destination::Hostname(NamespacedHostname {
+                    namespace: gateway.namespace.to_string(),
+                    hostname: UNREACHABLE_WAYPOINT.to_owned(),
+                })),
+                hbone_mtls_port: HBONE_PORT.into(),
+            }),
             Self::Unbound | Self::Rejected { .. } => None,
         }
     }

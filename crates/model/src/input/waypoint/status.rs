@@ -71,7 +71,7 @@ fn canary_suffix(canary: &Canary) -> String {
 fn failure_reason(failure: BindError) -> &'static str {
     match failure {
         BindError::NotReady => "WaypointIsNotReady",
-        BindError::AttachmentDenied => "AttachmentDenied",
+        BindError::AttachmentDenied | BindError::InvalidListener => "AttachmentDenied",
         BindError::UnsupportedTrafficType => "UnsupportedTrafficType",
         BindError::CrossNamespace => "CrossNamespaceWaypointForbidden",
     }
@@ -80,6 +80,9 @@ fn failure_reason(failure: BindError) -> &'static str {
 fn failure_message(failure: BindError, destination: DestinationKind) -> &'static str {
     match (failure, destination) {
         (BindError::NotReady, _) => "does not exist or has no address yet",
+        (BindError::InvalidListener, _) => {
+            "has a mistaken listener that does not admit this namespace, so the traffic is refused"
+        }
         (BindError::AttachmentDenied, _) => "has a listener that does not admit this namespace",
         (BindError::UnsupportedTrafficType, DestinationKind::Service) => {
             "does not serve traffic addressed to services"

@@ -356,3 +356,55 @@ spec: {{selector: {{matchLabels: {{tier: public}}}}, action: DENY, rules: [{{to:
         ["no-admin"]
     );
 }
+
+const SHARED_WAYPOINT: &str = "
+apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {name: wp, namespace: shop}
+spec:
+  gatewayClassName: istio-waypoint
+  listeners: [{name: mesh, port: 15008, protocol: HBONE, allowedRoutes: {namespaces: {from: Selector, selector: {matchLabels: {team: a}}}}}]
+status: {addresses: [{type: Hostname, value: wp.shop.svc.cluster.local}]}
+---
+{apiVersion: v1, kind: Namespace, metadata: {name: acme, labels: {team: a, istio.io/use-waypoint: wp, istio.io/use-waypoint-namespace: shop}}}
+---
+{apiVersion: v1, kind: Service, metadata: {name: web, namespace: acme}, spec: {ports: [{name: http, port: 80}]}}
+";
+
+#[test]
+fn a_mistake_in_a_shared_waypoint_does_not_let_traffic_skip_it() {
+    let refused = "invalid-listener.waypoint.invalid";
+    for (right, wrong, expected) in [
+        ("", "", "wp.shop.svc"),
+        ("{team: a}", "{team: b}", "waypoint: None"),
+        ("matchLabels", "matchLables", refused),
+        (
+            "matchLabels: {team: a}",
+            "matchExpressions: [{key: team, operator: Exists, values: [a]}]",
+            refused,
+        ),
+        ("allowedRoutes", "allowedRoute", refused),
+        ("from: Selector", "from: selector", refused),
+        ("HBONE", "hbone", refused),
+    ] {
+        let cluster = Cluster::of(&SHARED_WAYPOINT.replace(right, wrong));
+        let addresses = format!(
+            "{:?}",
+            cluster.decoded::<workload::Address>(ResourceType::Address)
+        );
+        assert!(addresses.contains(expected), "{wrong}: {addresses}");
+    }
+}
+
+#[test]
+fn a_plugin_with_a_misspelt_kind_closes_its_target() {
+    let plugin = "{apiVersion: extensions.istio.io/v1alpha1, kind: WASMPlugin, metadata: {name: a, namespace: acme},
+      spec: {url: 'file:///a', targetRefs: [{group: '', kind: Service, name: web}]}}";
+    let mut cluster = Cluster::of(SHARED_WAYPOINT);
+    cluster.apply_events(source_events(plugin, Format::Yaml));
+    let services = format!(
+        "{:?}",
+        cluster.decoded::<waypoint::Service>(ResourceType::WaypointService)
+    );
+    assert!(services.contains("because it is invalid"), "{services}");
+}

@@ -287,7 +287,11 @@ fn a_listener_set_that_does_not_attach_keeps_its_hosts_from_the_wildcard() {
 fn an_empty_hostname_does_not_leave_a_protected_host_to_the_wildcard() {
     for hostname in [Value::Null, "".into()] {
         let Setup { mut objects, .. } = listener_setup("MUTUAL");
-        objects[0]["spec"]["listeners"][1]["hostname"] = hostname;
+        objects[0]["spec"]["listeners"][1]["hostname"] = hostname.clone();
+        assert!(!is_open(&cluster(&manifests(COMMON), &objects), ADMIN));
+
+        let Setup { mut objects, .. } = listener_set_setup();
+        objects[1]["spec"]["listeners"][0]["hostname"] = hostname;
         assert!(!is_open(&cluster(&manifests(COMMON), &objects), ADMIN));
     }
 }

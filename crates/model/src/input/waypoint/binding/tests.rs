@@ -11,6 +11,7 @@ fn gateway(waypoint_for: Option<WaypointFor>) -> Gateway {
         binding: None,
         listeners: Vec::new(),
         network_gateway: None,
+        has_mistaken_consent: false,
         explain_policies: false,
         trusted_gateways: Vec::new(),
         service_account: String::new(),
