@@ -147,6 +147,8 @@ pub enum PluginFault {
     RequestTooLarge,
     #[error("cannot buffer the endpoint's data")]
     ResponseTooLarge,
+    #[error("cannot hold more data")]
+    OverBudget,
     #[error("made the message invalid")]
     InvalidMessage,
     #[error("closed the stream")]
@@ -162,7 +164,7 @@ impl PluginFault {
             Self::NotLoaded => "not_loaded",
             Self::Trapped => "trap",
             Self::PauseTimeout => "pause_timeout",
-            Self::RequestTooLarge | Self::ResponseTooLarge => "buffer_limit",
+            Self::RequestTooLarge | Self::ResponseTooLarge | Self::OverBudget => "buffer_limit",
             Self::InvalidMessage => "invalid_message",
             Self::Closed => "closed",
             Self::Replied => "replied",
@@ -174,7 +176,9 @@ impl PluginFault {
             Self::NotLoaded | Self::ResponseTooLarge | Self::InvalidMessage => {
                 StatusCode::INTERNAL_SERVER_ERROR
             }
-            Self::Trapped | Self::Closed | Self::Replied => StatusCode::SERVICE_UNAVAILABLE,
+            Self::Trapped | Self::OverBudget | Self::Closed | Self::Replied => {
+                StatusCode::SERVICE_UNAVAILABLE
+            }
             Self::PauseTimeout => StatusCode::GATEWAY_TIMEOUT,
             Self::RequestTooLarge => StatusCode::PAYLOAD_TOO_LARGE,
         }
@@ -188,6 +192,7 @@ impl PluginFault {
             | Self::PauseTimeout
             | Self::RequestTooLarge
             | Self::ResponseTooLarge
+            | Self::OverBudget
             | Self::InvalidMessage => Flag::PluginError,
         }
     }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Memory budgets that several plugins share. They count machine code, linear memory, tables and pending callouts.
+//! Memory budgets that several plugins share. They count machine code, linear memory, tables, pending callouts and the data in streams.
 
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
@@ -26,7 +26,7 @@ pub struct BudgetExceeded {
 
 /// Memory that counts against a budget until this is dropped. Without a budget, it can always grow.
 #[derive(Debug, Default)]
-pub(crate) struct Reservation {
+pub struct Reservation {
     budget: Option<MemoryBudget>,
     bytes: usize,
 }
@@ -83,11 +83,17 @@ impl Reservation {
     }
 
     /// An empty reservation in the same budget.
-    pub(crate) fn sibling(&self) -> Self {
+    pub fn sibling(&self) -> Self {
         self.budget.clone().map(Self::new).unwrap_or_default()
     }
 
-    pub(crate) fn grow(&mut self, bytes: usize) -> Result<(), BudgetExceeded> {
+    pub fn has_budget(&self) -> bool {
+        self.budget.is_some()
+    }
+
+    /// # Errors
+    /// If the budget has no room.
+    pub fn grow(&mut self, bytes: usize) -> Result<(), BudgetExceeded> {
         if let Some(budget) = &self.budget {
             budget.take(bytes)?;
             self.bytes += bytes;

@@ -29,7 +29,7 @@ mod trial;
 mod vm;
 
 pub use abi::{Action, MapType, Peer, ROOT_CONTEXT, Status, StreamType};
-pub use budget::{BudgetExceeded, MemoryBudget};
+pub use budget::{BudgetExceeded, MemoryBudget, Reservation};
 pub use error::{LoadError, Trap, TrapCause};
 pub use host::{
     ForeignCall, GrpcCall, GrpcEvent, Headers, Host, HttpCall, HttpCallResponse, LocalResponse,

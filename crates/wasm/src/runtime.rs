@@ -178,6 +178,11 @@ impl Plugin {
         &self.state.limits
     }
 
+    /// An empty reservation in its budget, for what the proxy holds on its behalf.
+    pub fn reservation(&self) -> Reservation {
+        self.state.code.sibling()
+    }
+
     pub(crate) fn module(&self) -> &InstancePre<State> {
         &self.module.linked
     }

@@ -7,6 +7,7 @@ mod callouts;
 mod failures;
 mod headers;
 mod network;
+mod tenants;
 
 use std::borrow::Cow;
 use std::net::SocketAddr;

@@ -31,6 +31,7 @@ mod instance;
 mod properties;
 mod running;
 mod status;
+mod stored;
 
 use std::sync::Arc;
 

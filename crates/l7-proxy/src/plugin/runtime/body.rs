@@ -120,7 +120,11 @@ impl BodyFilter {
                 // As in Envoy, even the last data must fit. The next step fails the stream.
                 return;
             }
-            flow.buffer.len()
+            let size = flow.buffer.len();
+            if is_buffering && exchange.charge_buffer(context.slot, direction).is_err() {
+                return;
+            }
+            size
         };
         let stream = direction.stream_type(context.kind);
         context.show(direction, Stage::Data, |vm, id| {

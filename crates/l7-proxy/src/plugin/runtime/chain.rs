@@ -319,7 +319,7 @@ impl RequestObserver for Chain {
                 context.log();
             }
         }
-        self.exchange.lock().properties.clone()
+        self.exchange.lock().properties.for_telemetry()
     }
 }
 

@@ -9,10 +9,11 @@ use bytes::Bytes;
 use http::{HeaderMap, StatusCode};
 use l7_rules::plugin::{OnFailure, PluginKind, PluginRef};
 use parking_lot::Mutex;
-use wasm::StreamType;
+use wasm::{Reservation, Status, StreamType};
 
 use super::head::Head;
 use super::properties::{Connection, RequestFacts};
+use super::stored::StoredProperties;
 use crate::failure::{Failure, PluginFault};
 
 pub(super) type SharedExchange = Arc<Mutex<Exchange>>;
@@ -95,8 +96,7 @@ pub(super) struct Exchange {
     pub(super) slots: Vec<Slot>,
     /// The slot of the plugin that last changed a message, which is named if the message is invalid.
     pub(super) last_editor: Option<usize>,
-    /// What guests have stored with `proxy_set_property`.
-    pub(super) properties: l7_rules::attributes::Properties,
+    pub(super) properties: StoredProperties,
     /// The first one that has not been handled.
     interrupt: Option<Interrupt>,
     /// Set by the first interrupt: no more of the request's body passes.
@@ -117,6 +117,16 @@ pub(super) struct Slot {
     pub(super) is_opening: bool,
     /// By direction.
     pub(super) flows: [Flow; 2],
+    /// What the plugin has written or holds back. Only a foreign plugin has a budget.
+    pub(super) memory: Reservation,
+}
+
+impl Slot {
+    pub(super) fn foreign_namespace(&self) -> Option<&str> {
+        self.memory
+            .has_budget()
+            .then(|| self.plugin.split('/').nth(1).unwrap_or_default())
+    }
 }
 
 /// One direction of a stream at one plugin.
@@ -129,6 +139,8 @@ pub(super) struct Flow {
     /// Set while data has yet to pass the guest.
     pub(super) is_open: bool,
     pub(super) buffer: Bytes,
+    /// The largest size of `buffer` that has been charged.
+    charged_bytes: usize,
     pub(super) trailers: Option<Box<Head>>,
     /// The task that reads this direction's data.
     pub(super) waker: Option<Waker>,
@@ -186,7 +198,7 @@ impl Exchange {
             heads: [None, None],
             slots: Vec::with_capacity(1),
             last_editor: None,
-            properties: Vec::new(),
+            properties: StoredProperties::default(),
             interrupt: None,
             request_failure: None,
             waker: None,
@@ -201,12 +213,39 @@ impl Exchange {
             is_logged: false,
             is_opening: false,
             flows: Default::default(),
+            memory: Reservation::default(),
         });
         self.slots.len() - 1
     }
 
     pub(super) fn flow(&mut self, slot: usize, direction: Direction) -> &mut Flow {
         &mut self.slots[slot].flows[direction as usize]
+    }
+
+    /// Counts bytes against the plugin's budget until the stream ends. Without room, the stream fails.
+    pub(super) fn charge(&mut self, slot: usize, bytes: usize) -> Result<(), Status> {
+        self.slots[slot].memory.grow(bytes).map_err(|error| {
+            self.abort(slot, PluginFault::OverBudget, error.to_string().into());
+            Status::BadArgument
+        })
+    }
+
+    /// Charges only a buffer's growth, because a long body passes through the same one.
+    pub(super) fn charge_buffer(
+        &mut self,
+        slot: usize,
+        direction: Direction,
+    ) -> Result<(), Status> {
+        let flow = self.flow(slot, direction);
+        let growth = flow.buffer.len().saturating_sub(flow.charged_bytes);
+        let charged = self.charge(slot, growth);
+
+        let flow = self.flow(slot, direction);
+        match charged {
+            Ok(()) => flow.charged_bytes += growth,
+            Err(_) => flow.buffer = Bytes::new(),
+        }
+        charged
     }
 
     pub(super) fn register(&mut self, waker: &Waker) {

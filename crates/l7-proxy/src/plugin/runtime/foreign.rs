@@ -221,7 +221,7 @@ impl SignedText {
         let error = match algorithms {
             _ if result => "",
             [] => "the hash function is not supported",
-            _ => "the signature is not valid",
+            _ => "the signature is not valid, or the key is not supported with this hash function",
         };
         Verification {
             result,

@@ -43,6 +43,8 @@ pub(super) struct ProxyHost {
     lent: Bytes,
     pub(super) callouts: Callouts,
     foreign: ForeignFunctions,
+    /// Empty. Each stream gets a reservation in the same budget.
+    memory: wasm::Reservation,
     unknown: UnknownRequests,
     tick_period: watch::Sender<Option<Duration>>,
     queue_ready: Arc<Notify>,
@@ -76,6 +78,7 @@ impl ProxyHost {
             lent: Bytes::new(),
             foreign: ForeignFunctions::default(),
             unknown,
+            memory: plugin.reservation(),
             tick_period: watch::Sender::new(None),
             queue_ready: Arc::default(),
         };
@@ -88,6 +91,7 @@ impl ProxyHost {
     }
 
     pub(super) fn add_stream(&mut self, id: u32, exchange: SharedExchange, slot: usize) {
+        exchange.lock().slots[slot].memory = self.memory.sibling();
         self.streams.insert(id, (exchange, slot));
     }
 
@@ -118,16 +122,13 @@ impl ProxyHost {
 
     /// What a plugin has set for the stream.
     fn stored_property(&self, context: u32, path: &[&str]) -> Option<Vec<u8>> {
-        let (exchange, _) = self.stream(context)?;
+        let (exchange, slot) = self.stream(context)?;
         let name = path.join("\0");
-        Some(
-            exchange
-                .properties
-                .iter()
-                .find(|(other, _)| **other == name)?
-                .1
-                .to_vec(),
-        )
+        let visible = exchange
+            .properties
+            .visible_to(exchange.slots[slot].foreign_namespace());
+        let (_, value) = visible.iter().find(|(other, _)| **other == name)?;
+        Some(value.to_vec())
     }
 
     fn read_map<T>(
@@ -150,6 +151,7 @@ impl ProxyHost {
         &self,
         context: u32,
         map: MapType,
+        added: &[Pair<'_>],
         edit: impl FnOnce(&mut Head) -> Result<(), Status>,
     ) -> Result<(), Status> {
         let (mut exchange, slot) = self.active_stream(context).ok_or(Status::BadArgument)?;
@@ -157,6 +159,7 @@ impl ProxyHost {
         if exchange.flow(slot, direction).stage != Some(stage) {
             return Err(Status::BadArgument);
         }
+        exchange.charge(slot, size_of_pairs(added))?;
         exchange.last_editor = Some(slot);
         edit(head(&mut exchange, slot, map).ok_or(Status::BadArgument)?)
     }
@@ -190,6 +193,15 @@ fn with_attributes<T>(
             node: environment.upgrade().ok_or(Status::NotFound)?.node(),
         }),
     }
+}
+
+fn size_of_pairs(pairs: &[Pair<'_>]) -> usize {
+    /// About what a map needs for an entry.
+    const ENTRY_BYTES: usize = 128;
+    pairs
+        .iter()
+        .map(|(name, value)| name.len() + value.len() + ENTRY_BYTES)
+        .sum()
 }
 
 fn locate(map: MapType) -> (Direction, Stage) {
@@ -244,22 +256,22 @@ impl wasm::Host for ProxyHost {
         map: MapType,
         pairs: &[Pair<'_>],
     ) -> Result<(), Status> {
-        self.edit_map(context, map, |head| {
+        self.edit_map(context, map, pairs, |head| {
             *head = Head::from_pairs(pairs)?;
             Ok(())
         })
     }
 
     fn add_header(&mut self, context: u32, map: MapType, pair: Pair<'_>) -> Result<(), Status> {
-        self.edit_map(context, map, |head| head.add(pair))
+        self.edit_map(context, map, &[pair], |head| head.add(pair))
     }
 
     fn replace_header(&mut self, context: u32, map: MapType, pair: Pair<'_>) -> Result<(), Status> {
-        self.edit_map(context, map, |head| head.replace(pair))
+        self.edit_map(context, map, &[pair], |head| head.replace(pair))
     }
 
     fn remove_header(&mut self, context: u32, map: MapType, name: &[u8]) -> Result<(), Status> {
-        self.edit_map(context, map, |head| {
+        self.edit_map(context, map, &[], |head| {
             head.remove(name);
             Ok(())
         })
@@ -281,6 +293,7 @@ impl wasm::Host for ProxyHost {
         self.with_data(context, stream, |flow| flow.splice(range, data))?;
         if let Some((mut exchange, slot)) = self.stream(context) {
             exchange.last_editor = Some(slot);
+            exchange.charge_buffer(slot, stream.into())?;
         }
         Ok(())
     }
@@ -311,6 +324,7 @@ impl wasm::Host for ProxyHost {
         else {
             return Ok(());
         };
+        exchange.charge(slot, response.body.len() + size_of_pairs(response.headers))?;
         let (status, details) = (response.status, response.details);
         let grpc_status = response.grpc_status.filter(|status| *status <= 16);
         let reply = PluginReply {
@@ -357,8 +371,12 @@ impl wasm::Host for ProxyHost {
     }
 
     fn set_property(&mut self, context: u32, path: &[&str], value: &[u8]) -> Result<(), Status> {
-        let (mut exchange, _) = self.stream(context).ok_or(Status::NotFound)?;
-        let (name, stored) = (path.join("\0"), &mut exchange.properties);
+        let (mut exchange, slot) = self.stream(context).ok_or(Status::NotFound)?;
+        let exchange = &mut *exchange;
+        let name = path.join("\0");
+        let stored = exchange
+            .properties
+            .written_by(exchange.slots[slot].foreign_namespace());
         if self.foreign.is_read_only(&name) && stored.iter().any(|(other, _)| **other == name) {
             return Err(Status::BadArgument);
         }
@@ -367,9 +385,13 @@ impl wasm::Host for ProxyHost {
         if used + name.len() + value.len() > MAX_PROPERTY_BYTES {
             return Err(Status::BadArgument);
         }
-        stored.retain(|(other, _)| **other != name);
+
+        let growth = match stored.iter().position(|(other, _)| **other == name) {
+            Some(position) => value.len().saturating_sub(stored.remove(position).1.len()),
+            None => size_of_pairs(&[(name.as_bytes(), value)]),
+        };
         stored.push((name.into(), value.into()));
-        Ok(())
+        exchange.charge(slot, growth)
     }
 
     fn http_call(&mut self, id: u32, call: HttpCall<'_>) -> Result<(), Status> {

@@ -108,8 +108,11 @@ impl Source for StreamSource<'_> {
     fn get(&self, attribute: Attribute, keys: &[&str]) -> Option<Value> {
         let exchange = self.exchange;
         let connection = exchange.connection.attributes(exchange.kind);
+        let properties = exchange
+            .properties
+            .visible_to(exchange.slots[self.slot].foreign_namespace());
         let stream = Stream {
-            properties: Some(&exchange.properties),
+            properties: Some(&properties),
             ..Stream::new(&connection, self.progress(attribute))
         };
         let Some((request, head)) = exchange.request.as_ref().zip(self.head(Direction::Request))
