@@ -14,7 +14,7 @@ use proto::waypoint as wire;
 use proto::waypoint::Operation;
 use proto::waypoint::expression::Kind;
 
-use crate::{Type, operand, operand_path, resolve};
+use crate::{Type, operand, operand_path, re2, resolve};
 
 /// Validates the pattern of `matches`.
 pub type RegexCheck = fn(&str) -> Result<(), String>;
@@ -279,12 +279,15 @@ impl Parser<'_> {
             *method.ok_or_else(|| self.error_at(&format!("the function {name:?} is not known")))?;
         let subject = self.operand(subject)?;
 
-        let argument = self.parse_unary()?;
+        let mut argument = self.parse_unary()?;
         if operation == Operation::Matches {
-            let Some(Kind::Text(pattern)) = &argument.kind else {
+            let Some(Kind::Text(pattern)) = &mut argument.kind else {
                 return Err(self.error_at("matches() takes a string literal"));
             };
-            (self.check_regex)(pattern).map_err(|error| self.error_at(&error))?;
+            if let Err(error) = (self.check_regex)(pattern) {
+                *pattern = re2::rewrite(pattern);
+                (self.check_regex)(pattern).map_err(|_| self.error_at(&error))?;
+            }
         }
         self.checked_call(operation, vec![subject, argument])
     }

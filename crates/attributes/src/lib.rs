@@ -6,6 +6,7 @@
 mod catalog;
 pub mod cel;
 mod operand;
+pub mod re2;
 
 pub use self::catalog::{ALL, Attribute, Definition, TlsField, Type};
 pub use self::operand::operand_path;

@@ -160,6 +160,14 @@ impl Substitution {
     }
 }
 
+/// Parses an expression without the cost of compiling it.
+pub(crate) fn check_syntax(expression: &str) -> Result<(), String> {
+    match build(expression, 0) {
+        Err(error @ PatternError::Syntax(_)) => Err(error.to_string()),
+        _ => Ok(()),
+    }
+}
+
 fn build(expression: &str, size: usize) -> Result<Regex, PatternError> {
     let built = RegexBuilder::new(expression)
         .unicode(false)

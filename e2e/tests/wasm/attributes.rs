@@ -118,12 +118,6 @@ fn compare(
         }
     }
     ensure!(failures.is_empty(), "unexpected values:{failures}");
-
-    let rerouted = send(&issuer.request("reroute /admin"))?;
-    ensure!(
-        rerouted.ends_with(r#""plugins.attributes.0" "admin""#),
-        "{rerouted}"
-    );
     Ok(())
 }
 
@@ -180,7 +174,11 @@ fn a_gateway_has_the_listed_values() -> Result<()> {
         differences,
     } = Expected::read()?;
     values.extend(differences);
-    compare(&issuer, &values, |request| target.send(request))
+    compare(&issuer, &values, |request| target.send(request))?;
+    target.check(
+        &issuer.request("reroute /admin"),
+        r#""plugins.attributes.0" "admin""#,
+    )
 }
 
 #[test]
@@ -190,7 +188,15 @@ fn envoy_has_the_listed_values() -> Result<()> {
     let envoy = Envoy::start_gateway(&issuer.jwks)?;
     compare(&issuer, &Expected::read()?.values, |request| {
         envoy.send(request)
-    })
+    })?;
+
+    // A difference: right after an edit of the path, Envoy still shows the previous route.
+    let rerouted = envoy.send(&issuer.request("reroute /admin"))?;
+    ensure!(
+        rerouted.ends_with(r#""plugins.attributes.0" "plugins.attributes.0""#),
+        "{rerouted}"
+    );
+    Ok(())
 }
 
 #[test]

@@ -6,12 +6,12 @@ use std::process::{Child, Command};
 use std::sync::atomic::{AtomicU16, Ordering};
 
 use anyhow::{Context as _, Result, ensure};
-use e2e::handle::{HANG_TIMEOUT, eventually};
+use e2e::handle::eventually;
 use e2e::host::environment::Environment;
 use serde_json::{Value, json};
 
 use crate::wasm::client::Message;
-use crate::wasm::fixture::{HTTP1, HTTP2, HTTPS, TCP, fixture, port_for};
+use crate::wasm::fixture::{HTTP1, HTTP2, HTTPS, LOAD_TIMEOUT, TCP, fixture, port_for};
 use crate::wasm::server::{HTTP1_PORT, HTTP2_PORT};
 use crate::wasm::{modules, tls};
 
@@ -76,7 +76,7 @@ impl Envoy {
             port_offset,
         };
         let address = envoy.address(port);
-        eventually("Envoy listens", HANG_TIMEOUT, || {
+        eventually("Envoy listens", LOAD_TIMEOUT, || {
             if envoy.process.try_wait()?.is_none() {
                 fixture()
                     .server

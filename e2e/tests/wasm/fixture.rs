@@ -19,7 +19,7 @@ use crate::wasm::host::Host;
 use crate::wasm::{modules, registry, server, tls};
 
 /// Guards against a hang while a debug build compiles a module.
-const LOAD_TIMEOUT: Duration = Duration::from_secs(1200);
+pub(crate) const LOAD_TIMEOUT: Duration = Duration::from_secs(1200);
 
 pub(crate) const WAYPOINT: Waypoint = Waypoint {
     namespace: "plugins",

@@ -32,7 +32,7 @@ impl Expression {
     /// # Errors
     /// Describes the invalid or unsupported part.
     pub(crate) fn parse(text: &str) -> Result<Self, String> {
-        Self::compile(&::attributes::cel::parse(text, |_| Ok(()))?)
+        Self::compile(&::attributes::cel::parse(text, pattern::check_syntax)?)
     }
 
     /// Parses a plugin's expression. Also returns about how much memory it takes.

@@ -20,6 +20,8 @@ exchanges:
   response: '200 [content-type: text/plain; x-plugins: a] <nil> "second"'
 - request: {do: 'set-twice fixed'}
   response: '200 [content-type: text/plain; x-plugins: a] error status returned by host: bad argument "first"'
+- request: {do: 'evaluate request.url_path.matches(''^/(a|{id})'')', path: /a}
+  response: '200 [content-type: text/plain; x-plugins: a] "\x01"'
 - request: {do: 'evaluate request.url_path.matches(''^/reviews/[[:alnum:]]*$'') && request.method == ''GET''', path: /reviews/1}
   response: '200 [content-type: text/plain; x-plugins: a] "\x01"'
 - request: {do: 'evaluate request.method in [''PUT'', ''POST'']'}
