@@ -449,13 +449,6 @@ impl<'a> DestinationPort<'a> {
         let last = self.search_order(state).count() - 1;
         for (position, namespace) in self.search_order(state).enumerate() {
             let is_visible = |rule: &DestinationRule| {
-                // As in Istio, a default for the whole mesh comes last, also for a client in the root namespace.
-                if namespace == state.root_namespace()
-                    && position < last
-                    && rule.is_exported_wildcard(namespace)
-                {
-                    return false;
-                }
                 let hosting = self.waypoint.into_iter().chain([self.namespace]);
                 let mut viewers = hosting.filter(|_| self.is_served).chain([self.client]);
                 !rule.selects_clients
@@ -464,7 +457,13 @@ impl<'a> DestinationPort<'a> {
             for host in &names {
                 let own = state.routes.destination_rules.of_host(namespace, host);
                 let rules = Vec::from_iter(own.filter(|(_, rule)| is_visible(rule)));
-                if !rules.is_empty() {
+                // The root namespace is searched again at the end. Its rules for one host stay together, as they are merged.
+                let is_deferred = namespace == state.root_namespace()
+                    && position < last
+                    && rules
+                        .iter()
+                        .all(|(_, rule)| rule.is_mesh_default(namespace));
+                if !rules.is_empty() && !is_deferred {
                     return rules;
                 }
             }

@@ -142,10 +142,15 @@ fn has_mistaken_consent(gateway: &kinds::Gateway, listeners: &[Listener]) -> boo
         let written = spec
             .allowed_routes
             .as_ref()
-            .and_then(|routes| routes.namespaces.as_ref()?.from.as_deref());
+            .and_then(|routes| routes.namespaces.as_ref());
         match listener.allowed_namespaces {
             AllowedNamespaces::InvalidSelector => true,
-            AllowedNamespaces::Same => written.is_some_and(|from| from != "Same"),
+            AllowedNamespaces::Same => {
+                written.is_some_and(|written| match written.from.as_deref() {
+                    Some(from) => from != "Same",
+                    None => written.selector.is_some(),
+                })
+            }
             AllowedNamespaces::All | AllowedNamespaces::Selected(_) => false,
         }
     };

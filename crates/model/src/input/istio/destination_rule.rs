@@ -152,10 +152,13 @@ impl DestinationRule {
             || self.policy.any_tls().is_some()
     }
 
-    /// Whether its host is a wildcard, and other namespaces than its own see it.
-    pub(crate) fn is_exported_wildcard(&self, own: &str) -> bool {
-        let is_private = matches!(&self.export_to[..], [only] if only == "." || only == own);
-        !is_private && self.host.as_ref().is_some_and(|host| host.starts_with('*'))
+    /// Whether a rule of the root namespace ranks after those of the host's namespace for every client.
+    ///
+    /// In Istio every exported one does. Here a tenant cannot take from the operator's proxies the TLS for an exact host.
+    pub(crate) fn is_mesh_default(&self, root: &str) -> bool {
+        let is_private = matches!(&self.export_to[..], [only] if only == "." || only == root);
+        let is_wildcard = self.host.as_ref().is_some_and(|host| host.starts_with('*'));
+        !is_private && (is_wildcard || !self.forbids_any_plaintext())
     }
 
     /// The ports whose own settings originate TLS.

@@ -233,3 +233,20 @@ fn the_rule_of_a_host_overrides_a_mesh_wide_default_in_the_root_namespace_too() 
         );
     }
 }
+
+#[test]
+fn the_root_namespace_gets_tls_if_its_rule_or_the_hosts_asks_for_it() {
+    let balancer = "trafficPolicy: {loadBalancer: {simple: RANDOM}}";
+    for (of_root, of_host) in [(balancer, TLS), (TLS, balancer)] {
+        let rules = rule("istio-system", of_root) + &rule("bank", of_host);
+        let cluster = Cluster::of(
+            &[
+                BANK,
+                &with_plugin("istio-system"),
+                &rules.replace("'*.", "'bank."),
+            ]
+            .concat(),
+        );
+        assert_eq!(uses_tls(&cluster, "istio-system", "istio-system"), Ok(true));
+    }
+}

@@ -385,6 +385,7 @@ fn a_mistake_in_a_shared_waypoint_does_not_let_traffic_skip_it() {
         ),
         ("allowedRoutes", "allowedRoute", refused),
         ("from: Selector", "from: selector", refused),
+        ("from: Selector", "from: null", refused),
         ("HBONE", "hbone", refused),
     ] {
         let cluster = Cluster::of(&SHARED_WAYPOINT.replace(right, wrong));
