@@ -4,6 +4,8 @@
 use std::sync::Arc;
 use std::sync::atomic::{AtomicUsize, Ordering};
 
+use bytes::Bytes;
+
 /// A limit on the memory of a group of plugins. Clones share it.
 #[derive(Debug, Clone)]
 pub struct MemoryBudget(Arc<Account>);
@@ -29,6 +31,17 @@ pub struct BudgetExceeded {
 pub struct Reservation {
     budget: Option<MemoryBudget>,
     bytes: usize,
+}
+
+struct Reserved {
+    data: Bytes,
+    _reservation: Reservation,
+}
+
+impl AsRef<[u8]> for Reserved {
+    fn as_ref(&self) -> &[u8] {
+        &self.data
+    }
 }
 
 impl MemoryBudget {
@@ -87,6 +100,22 @@ impl Reservation {
         self.budget.clone().map(Self::new).unwrap_or_default()
     }
 
+    /// Moves up to `bytes` of this reservation to `data`, which keeps them until its last copy is dropped.
+    pub fn attach(&mut self, bytes: usize, data: Bytes) -> Bytes {
+        let bytes = bytes.min(self.bytes);
+        if bytes == 0 {
+            return data;
+        }
+        self.bytes -= bytes;
+        Bytes::from_owner(Reserved {
+            data,
+            _reservation: Self {
+                budget: self.budget.clone(),
+                bytes,
+            },
+        })
+    }
+
     pub fn has_budget(&self) -> bool {
         self.budget.is_some()
     }
@@ -113,6 +142,19 @@ impl Drop for Reservation {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn attached_data_counts_until_it_is_dropped() {
+        let mut stream = Reservation::new(MemoryBudget::new("a", 4, None));
+        let mut next = stream.sibling();
+        stream.grow(4).unwrap();
+        let data = stream.attach(4, Bytes::from_static(b"data"));
+        drop(stream);
+        assert!(next.grow(1).is_err());
+
+        drop(data);
+        next.grow(4).unwrap();
+    }
 
     #[test]
     fn a_reservation_counts_against_its_budget_and_the_parent_until_it_is_dropped() {

@@ -22,10 +22,14 @@ fn load(env: &TestEnv, name: &str, action: &str) -> (PluginReference, wasm::Rese
         (import "env" "proxy_get_property" (func $get (param i32 i32 i32 i32) (result i32)))
         (import "env" "proxy_set_buffer_bytes" (func $write (param i32 i32 i32 i32 i32) (result i32)))
         (import "env" "proxy_send_local_response" (func $respond (param i32 i32 i32 i32 i32 i32 i32 i32) (result i32)))
+        (import "env" "proxy_call_foreign_function" (func $foreign (param i32 i32 i32 i32 i32 i32) (result i32)))
         (func $deny (drop (call $respond
             (i32.const 401) (i32.const 0) (i32.const 0) (i32.const 0) (i32.const 0) (i32.const 0) (i32.const 0) (i32.const -1))))
         (memory (export "memory") 1)
         (data (i32.const 16) "user")
+        (data (i32.const 32) "expr_create")
+        (data (i32.const 48) "expr_evaluate")
+        (data (i32.const 64) "request.path.matches('a')")
         (func (export "proxy_abi_version_0_2_1"))
         (func (export "proxy_on_memory_allocate") (param i32) (result i32) (i32.const 1024))
         (func (export "proxy_on_request_body") (param i32 i32 i32) (result i32) {action} (i32.const 0)))"#
@@ -58,8 +62,8 @@ fn load(env: &TestEnv, name: &str, action: &str) -> (PluginReference, wasm::Rese
     )
 }
 
-async fn post(env: &TestEnv, vip: std::net::SocketAddr) -> u16 {
-    let mut request = get("/");
+async fn post(env: &TestEnv, vip: std::net::SocketAddr, path: &str) -> u16 {
+    let mut request = get(path);
     *request.method_mut() = http::Method::POST;
     *request.body_mut() = "x".into();
     env.send(vip, request).await.status
@@ -80,7 +84,7 @@ async fn a_property_of_a_foreign_plugin_reaches_only_its_own_namespace() {
             load(&env, reader, REQUIRES_USER).0,
         ];
         serve(&env, &with_plugins("app", plugins));
-        assert_eq!(post(&env, vip).await, expected, "{writer} {reader}");
+        assert_eq!(post(&env, vip, "/").await, expected, "{writer} {reader}");
     }
 }
 
@@ -97,9 +101,32 @@ async fn a_body_that_a_foreign_plugin_writes_counts_against_its_budget() {
     serve(&env, &with_plugins("app", vec![plugin]));
 
     while others.grow(4096).is_ok() {}
-    assert_eq!(post(&env, vip).await, 503);
+    assert_eq!(post(&env, vip, "/").await, 503);
     assert!(last_failure(&env).1.contains("cannot hold more data"));
 
     drop(others);
-    assert_eq!(post(&env, vip).await, 200);
+    assert_eq!(post(&env, vip, "/").await, 200);
+}
+
+#[tokio::test]
+async fn only_a_foreign_plugin_has_a_limit_on_what_it_matches() {
+    let mut env = TestEnv::new().await;
+    let vip = env.add_service("app", &[application("app").await]);
+    let evaluate = "(drop (call $foreign (i32.const 32) (i32.const 11) (i32.const 64) (i32.const 25) (i32.const 4) (i32.const 8)))
+        (if (call $foreign (i32.const 48) (i32.const 13) (i32.const 1024) (i32.const 4) (i32.const 4) (i32.const 8)) (then (call $deny)))";
+    for (name, length, expected) in [
+        ("a/1", 1_000, 200),
+        ("a/2", 40_000, 401),
+        ("shop/1", 40_000, 200),
+    ] {
+        serve(
+            &env,
+            &with_plugins("app", vec![load(&env, name, evaluate).0]),
+        );
+        assert_eq!(
+            post(&env, vip, &format!("/{}", "a".repeat(length))).await,
+            expected,
+            "{name}"
+        );
+    }
 }

@@ -85,6 +85,8 @@ impl BodyFilter {
             if !flow.buffer.is_empty() {
                 self.has_output_ended = self.has_input_ended && flow.trailers.is_none();
                 let data = std::mem::take(&mut flow.buffer);
+                let charged = std::mem::take(&mut flow.charged_bytes);
+                let data = exchange.slots[slot].memory.attach(charged, data);
                 return Ok(Step::Forward(Some(Frame::data(data))));
             }
             if self.has_input_ended {

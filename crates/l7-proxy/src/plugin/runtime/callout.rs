@@ -65,6 +65,8 @@ struct Pending {
 struct Reporter {
     plugin: Box<str>,
     max_bytes: usize,
+    /// Empty. Each response gets a reservation in the same budget.
+    memory: wasm::Reservation,
     events: mpsc::Sender<(u32, Event)>,
     log: LogThrottle<1>,
 }
@@ -98,6 +100,7 @@ impl Callouts {
             reporter: Arc::new(Reporter {
                 plugin: plugin.name().into(),
                 max_bytes,
+                memory: plugin.reservation(),
                 events,
                 log: LogThrottle::default(),
             }),
@@ -116,7 +119,7 @@ impl Callouts {
             call.timeout,
         );
         self.spawn(id, None, async move {
-            let response = http_round_trip(cluster, request, reporter.max_bytes);
+            let response = http_round_trip(cluster, request, &reporter);
             let response = timeout(limit, response).await;
             let response = response.unwrap_or(Err(Failure::Timeout));
             let response = response.inspect_err(|failure| reporter.log_failure(&name, failure));
@@ -251,16 +254,26 @@ fn http_request(call: &HttpCall<'_>) -> Option<Request<AnyBody>> {
 async fn http_round_trip(
     cluster: Cluster,
     request: Request<AnyBody>,
-    max_bytes: usize,
+    reporter: &Reporter,
 ) -> Result<HttpCallResponse, Failure> {
     let (head, body) = cluster(request).await?.into_parts();
-    let body = Limited::new(body, max_bytes).boxed_unsync();
-    let body = body.collect().await;
-    let body = body.map_err(Failure::upstream_reset)?;
+    let mut body = Limited::new(body, reporter.max_bytes).boxed_unsync();
+
+    let mut memory = reporter.memory.sibling();
+    let mut received = Vec::new();
+    let mut trailers = Headers::new();
+    while let Some(frame) = body.frame().await {
+        let frame = frame.map_err(Failure::upstream_reset)?;
+        if let Some(data) = frame.data_ref() {
+            memory.grow(data.len()).map_err(Failure::upstream_reset)?;
+            received.extend_from_slice(data);
+        }
+        trailers.extend(frame.trailers_ref().into_iter().flat_map(pairs));
+    }
     Ok(HttpCallResponse {
         headers: response_headers(head.status, &head.headers),
-        trailers: body.trailers().into_iter().flat_map(pairs).collect(),
-        body: body.to_bytes(),
+        trailers,
+        body: memory.attach(received.len(), received.into()),
     })
 }
 
@@ -343,14 +356,20 @@ async fn grpc_round_trip(
     }
     report(GrpcEvent::InitialMetadata(headers)).await;
     let mut buffer = BytesMut::new();
+    let mut memory = reporter.memory.sibling();
     while let Some(frame) = body.frame().await {
         let frame = frame.map_err(|error| (INTERNAL, error.to_string()))?;
         if let Some(trailers) = frame.trailers_ref().filter(|_| buffer.is_empty()) {
             report(GrpcEvent::TrailingMetadata(pairs(trailers).collect())).await;
             return grpc_status(trailers).ok_or((UNKNOWN, "no grpc-status".to_owned()));
         }
-        buffer.extend_from_slice(frame.data_ref().map_or(&[], |data| data));
+        let data = frame.into_data().unwrap_or_default();
+        memory
+            .grow(data.len())
+            .map_err(|error| (RESOURCE_EXHAUSTED, error.to_string()))?;
+        buffer.extend_from_slice(&data);
         while let Some(message) = next_message(&mut buffer, reporter.max_bytes)? {
+            let message = memory.attach(GRPC_PREFIX_BYTES + message.len(), message);
             report(GrpcEvent::Message(message)).await;
         }
     }

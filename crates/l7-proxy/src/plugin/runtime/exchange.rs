@@ -140,7 +140,7 @@ pub(super) struct Flow {
     pub(super) is_open: bool,
     pub(super) buffer: Bytes,
     /// The largest size of `buffer` that has been charged.
-    charged_bytes: usize,
+    pub(super) charged_bytes: usize,
     pub(super) trailers: Option<Box<Head>>,
     /// The task that reads this direction's data.
     pub(super) waker: Option<Waker>,
@@ -230,7 +230,7 @@ impl Exchange {
         })
     }
 
-    /// Charges only a buffer's growth, because a long body passes through the same one.
+    /// Charges a buffer's growth. The charge stays with the data when that is forwarded.
     pub(super) fn charge_buffer(
         &mut self,
         slot: usize,

@@ -76,7 +76,7 @@ impl ProxyHost {
             environment,
             streams: HashMap::default(),
             lent: Bytes::new(),
-            foreign: ForeignFunctions::default(),
+            foreign: ForeignFunctions::new(plugin),
             unknown,
             memory: plugin.reservation(),
             tick_period: watch::Sender::new(None),
@@ -331,7 +331,9 @@ impl wasm::Host for ProxyHost {
             plugin: Arc::clone(&exchange.slots[slot].plugin),
             status: StatusCode::from_u16(status).map_err(|_| Status::BadArgument)?,
             headers: Head::from_pairs(response.headers)?.headers,
-            body: Bytes::copy_from_slice(response.body),
+            body: exchange.slots[slot]
+                .memory
+                .attach(response.body.len(), Bytes::copy_from_slice(response.body)),
             grpc_status: grpc_status.map(|status| status as u8),
             reason: format!("{status} {details}").trim_end().into(),
         };
