@@ -462,7 +462,7 @@ impl<'a> DestinationPort<'a> {
                     && position < last
                     && rules
                         .iter()
-                        .all(|(_, rule)| rule.is_mesh_default(namespace));
+                        .all(|(_, rule)| rule.is_mesh_default(namespace, self.port));
                 if !rules.is_empty() && !is_deferred {
                     return rules;
                 }

@@ -155,10 +155,10 @@ impl DestinationRule {
     /// Whether a rule of the root namespace ranks after those of the host's namespace for every client.
     ///
     /// In Istio every exported one does. Here a tenant cannot take from the operator's proxies the TLS for an exact host.
-    pub(crate) fn is_mesh_default(&self, root: &str) -> bool {
+    pub(crate) fn is_mesh_default(&self, root: &str, port: u16) -> bool {
         let is_private = matches!(&self.export_to[..], [only] if only == "." || only == root);
         let is_wildcard = self.host.as_ref().is_some_and(|host| host.starts_with('*'));
-        !is_private && (is_wildcard || !self.forbids_any_plaintext())
+        !is_private && (is_wildcard || !self.forbids_plaintext(port, None))
     }
 
     /// The ports whose own settings originate TLS.

@@ -237,7 +237,9 @@ fn the_rule_of_a_host_overrides_a_mesh_wide_default_in_the_root_namespace_too() 
 #[test]
 fn the_root_namespace_gets_tls_if_its_rule_or_the_hosts_asks_for_it() {
     let balancer = "trafficPolicy: {loadBalancer: {simple: RANDOM}}";
-    for (of_root, of_host) in [(balancer, TLS), (TLS, balancer)] {
+    let other_port =
+        "trafficPolicy: {portLevelSettings: [{port: {number: 8443}, tls: {mode: SIMPLE}}]}";
+    for (of_root, of_host) in [(balancer, TLS), (other_port, TLS), (TLS, balancer)] {
         let rules = rule("istio-system", of_root) + &rule("bank", of_host);
         let cluster = Cluster::of(
             &[
