@@ -5,7 +5,7 @@ use std::pin::Pin;
 use std::task::{Context, Poll, ready};
 
 use bytes::Bytes;
-use hyper::body::{Body, SizeHint};
+use hyper::body::{Body, Frame, SizeHint};
 
 use crate::body::timer::AttemptTimer;
 use crate::body::{AnyBody, Error, PollFrame};
@@ -13,10 +13,16 @@ use crate::failure::Failure;
 use crate::telemetry::request_record::RequestRecord;
 use crate::upstream::pool::Lease;
 
+/// hyper copies a whole frame for a tunnel. What a plugin has written would then no longer count against its budget while it
+/// waits for a slow client, so such a frame is passed on in parts of this size.
+const PLUGIN_FRAME_BYTES: usize = 64 << 10;
+
 /// The response body sent to the client. It counts bytes, enforces the request's deadline, and finishes the request's
 /// record when it ends.
 pub(crate) struct ResponseBody {
     inner: AnyBody,
+    /// What is left of a frame that was split.
+    rest: Bytes,
     record: Option<Box<RequestRecord>>,
     /// The upstream connection, which returns to the pool once the response has been read completely.
     lease: Option<Lease>,
@@ -32,6 +38,7 @@ impl ResponseBody {
     ) -> Self {
         let mut body = Self {
             inner,
+            rest: Bytes::new(),
             record: Some(record),
             lease,
             deadline,
@@ -46,10 +53,29 @@ impl ResponseBody {
     pub(crate) fn detached(inner: AnyBody) -> Self {
         Self {
             inner,
+            rest: Bytes::new(),
             record: None,
             lease: None,
             deadline: None,
         }
+    }
+
+    fn poll_part(&mut self, cx: &mut Context<'_>) -> PollFrame {
+        if self.rest.is_empty() {
+            let may_have_plugins = self
+                .record
+                .as_ref()
+                .is_some_and(|record| record.progress.is_some());
+            let is_large = |data: &Bytes| may_have_plugins && data.len() > PLUGIN_FRAME_BYTES;
+            match ready!(Pin::new(&mut self.inner).poll_frame(cx)) {
+                Some(Ok(frame)) if frame.data_ref().is_some_and(is_large) => {
+                    self.rest = frame.into_data().unwrap_or_default()
+                }
+                other => return Poll::Ready(other),
+            }
+        }
+        let part = self.rest.split_to(self.rest.len().min(PLUGIN_FRAME_BYTES));
+        Poll::Ready(Some(Ok(Frame::data(part))))
     }
 
     fn finish(&mut self, result: Result<(), Failure>) {
@@ -74,12 +100,12 @@ impl Body for ResponseBody {
             this.finish(Err(Failure::Timeout));
             return Poll::Ready(Some(Err(Failure::Timeout.into())));
         }
-        match ready!(Pin::new(&mut this.inner).poll_frame(cx)) {
+        match ready!(this.poll_part(cx)) {
             Some(Ok(frame)) => {
                 if let Some(record) = &mut this.record {
                     record.record_frame(&frame);
                 }
-                if this.inner.is_end_stream() {
+                if this.is_end_stream() {
                     this.finish(Ok(()));
                 }
                 Poll::Ready(Some(Ok(frame)))
@@ -100,11 +126,17 @@ impl Body for ResponseBody {
     }
 
     fn is_end_stream(&self) -> bool {
-        self.inner.is_end_stream()
+        self.rest.is_empty() && self.inner.is_end_stream()
     }
 
     fn size_hint(&self) -> SizeHint {
-        self.inner.size_hint()
+        let rest = self.rest.len() as u64;
+        let mut hint = self.inner.size_hint();
+        if let Some(upper) = hint.upper() {
+            hint.set_upper(upper.saturating_add(rest));
+        }
+        hint.set_lower(hint.lower().saturating_add(rest));
+        hint
     }
 }
 
