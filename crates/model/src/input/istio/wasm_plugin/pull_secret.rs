@@ -12,7 +12,7 @@ const DOCKER_HUB: &str = "docker.io";
 /// The maximum size of the credentials for one registry.
 const MAX_BYTES: usize = 16 << 10;
 
-/// The credentials for an `oci://` URL. Of several entries, the one with the longest matching path is used.
+/// The credentials for an `oci://` URL. Of several entries, the one with the longest matching path is used, or else any of the registry.
 /// Without one, or with an empty one, the image is pulled anonymously, as in Istio.
 pub(crate) fn credentials(
     secret: &kinds::Secret,
@@ -31,11 +31,13 @@ pub(crate) fn credentials(
     let entries = config["auths"].as_object().into_iter().flatten();
     let matching = entries.filter_map(|(key, entry)| {
         let (host, path) = split_key(key);
-        let rest = repository.strip_prefix(path)?;
-        let is_parent = path.is_empty() || rest.is_empty() || rest.starts_with(['/', ':', '@']);
-        (host.eq_ignore_ascii_case(registry) && is_parent).then_some((path.len(), entry))
+        let is_parent = repository.strip_prefix(path).is_some_and(|rest| {
+            path.is_empty() || rest.is_empty() || rest.starts_with(['/', ':', '@'])
+        });
+        host.eq_ignore_ascii_case(registry)
+            .then_some(((is_parent, path.len()), entry))
     });
-    let Some((_, entry)) = matching.max_by_key(|(length, _)| *length) else {
+    let Some((_, entry)) = matching.max_by_key(|(rank, _)| *rank) else {
         return Ok(None);
     };
     parse_entry(entry).map_err(|error| format!("its entry for the image's registry {error}"))
@@ -46,8 +48,9 @@ fn parse_entry(entry: &Value) -> Result<Option<wire::RegistryCredentials>, &'sta
     let (mut username, mut password) = (text("username"), text("password"));
     let (auth, token) = (text("auth"), text("registrytoken"));
     if !auth.is_empty() {
+        // Go ignores the line breaks that `base64` writes by default.
         let decoded = BASE64
-            .decode(auth)
+            .decode(auth.replace(['\r', '\n'], ""))
             .ok()
             .and_then(|bytes| String::from_utf8(bytes).ok());
         let pair = decoded.as_deref().and_then(|pair| pair.split_once(':'));

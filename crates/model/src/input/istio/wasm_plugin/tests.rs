@@ -106,6 +106,7 @@ fn only_the_entry_for_the_image_is_taken_from_a_pull_secret() {
         "localhost:5000": {"registrytoken": "4"},
         "c.com": {"identitytoken": "5"},
         "d.com": {},
+        "https://e.com/other/": {"auth": "dTpw\ndw=="},
     }});
     for (url, expected) in [
         ("oci://a.com/x:1", Some("all 1 ")),
@@ -115,6 +116,7 @@ fn only_the_entry_for_the_image_is_taken_from_a_pull_secret() {
         ("oci://localhost:5000/x", Some("  4")),
         ("oci://c.com/x", Some("  5")),
         ("oci://d.com/x", None),
+        ("oci://e.com/x", Some("u pw ")),
         ("oci://a.com.b.com/x", None),
         ("oci://a.com:444/x", None),
         ("oci://a.com@b.com/x", None),
