@@ -78,9 +78,11 @@ impl Envoy {
         let address = envoy.address(port);
         eventually("Envoy listens", LOAD_TIMEOUT, || {
             if envoy.process.try_wait()?.is_none() {
-                fixture()
+                let stream = fixture()
                     .server
                     .run(tokio::net::TcpStream::connect(address))?;
+                // The lab's ephemeral ports include this one, so a socket can connect to itself.
+                ensure!(stream.local_addr()? != address, "nothing listens");
             }
             Ok(())
         })?;
