@@ -155,27 +155,3 @@ spec: {parentRefs: [{name: gateway}], rules: [{backendRefs: [{name: direct, port
     target.wait_for(&Message::default(), &marked_by("edge"))?;
     wait_for_loaded("edge", "True", "").map(drop)
 }
-
-#[test]
-fn istio_mutual_refuses_a_callout_only_to_endpoints_outside_the_mesh() -> Result<()> {
-    let target = Target::service("mutual");
-    target.plugin("mutual", json!({}));
-    let call = |host| Message::action(&format!("call outbound|80||{host}.svc.cluster.local"));
-    let inside = "web.shop";
-    let outside = "legacy.outside";
-    fixture().lab.apply(
-        "{apiVersion: v1, kind: Service, metadata: {name: legacy, namespace: outside},
-          spec: {selector: {app: legacy}, ports: [{name: http, port: 80, targetPort: 8080}]}}",
-    )?;
-    target.wait_for(&call(outside), "x-seen-x-result: 200")?;
-
-    for host in [inside, outside] {
-        let rule = json!({
-            "apiVersion": "networking.istio.io/v1", "kind": "DestinationRule", "metadata": {"namespace": "plugins", "name": host},
-            "spec": {"host": format!("{host}.svc.cluster.local"), "trafficPolicy": {"tls": {"mode": "ISTIO_MUTUAL"}}},
-        });
-        fixture().lab.apply(&rule.to_string())?;
-    }
-    target.wait_for(&call(outside), "x-seen-x-result: 503")?;
-    target.check(&call(inside), "x-seen-x-result: 200")
-}

@@ -20,24 +20,14 @@ pub(crate) async fn add_tls_service(env: &mut TestEnv, name: &str) -> JoinHandle
         insecure_skip_verify: true,
         ..wire::Tls::default()
     };
-    let cluster = wire::Cluster {
-        port: 80,
-        traffic_policy: Some(wire::TrafficPolicy {
+    set_policy(
+        env,
+        name,
+        wire::TrafficPolicy {
             tls: Some(tls),
             ..wire::TrafficPolicy::default()
-        }),
-        ..wire::Cluster::default()
-    };
-    let resource = format!("shop/{}", host(name));
-    let clusters = HostClusters::compile(
-        &resource,
-        wire::Clusters {
-            clusters: vec![cluster],
-            refusal: String::new(),
         },
     );
-    env.state
-        .update_clusters(vec![(resource.into(), clusters)], &[]);
 
     tokio::spawn(async move {
         let (socket, _) = listener.accept().await.unwrap();
@@ -52,4 +42,22 @@ pub(crate) async fn add_tls_service(env: &mut TestEnv, name: &str) -> JoinHandle
             protocols.escape_ascii()
         )
     })
+}
+
+pub(crate) fn set_policy(env: &TestEnv, name: &str, policy: wire::TrafficPolicy) {
+    let cluster = wire::Cluster {
+        port: 80,
+        traffic_policy: Some(policy),
+        ..wire::Cluster::default()
+    };
+    let resource = format!("shop/{}", host(name));
+    let clusters = HostClusters::compile(
+        &resource,
+        wire::Clusters {
+            clusters: vec![cluster],
+            refusal: String::new(),
+        },
+    );
+    env.state
+        .update_clusters(vec![(resource.into(), clusters)], &[]);
 }

@@ -117,3 +117,20 @@ async fn the_authority_of_a_callout_is_its_default_sni() {
     act(&env, vip, &format!("call {}", cluster("idp"))).await;
     assert_eq!(hello.await.unwrap().split(' ').next(), Some("callout"));
 }
+
+#[tokio::test]
+async fn istio_mutual_refuses_a_callout_to_an_endpoint_outside_the_mesh() {
+    let (mut env, vip) = setup().await;
+    add_callee(&mut env).await;
+    for (requires_mesh_tls, status) in [(false, "200"), (true, "503")] {
+        let policy = proto::waypoint::TrafficPolicy {
+            requires_mesh_tls,
+            ..Default::default()
+        };
+        crate::clusters::set_policy(&env, "callee", policy);
+        let echo = act(&env, vip, &format!("call {}", cluster("callee")))
+            .await
+            .echoed();
+        assert_eq!(&echo["headers"]["x-result"].as_str().unwrap()[..3], status);
+    }
+}
