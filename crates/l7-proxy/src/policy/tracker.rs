@@ -74,7 +74,6 @@ impl ConnectionTracker {
 }
 
 impl TrackedConnection {
-    #[cfg(feature = "wasm")]
     pub(crate) fn id(&self) -> u64 {
         self.id
     }
