@@ -12,6 +12,7 @@ use ops::pprof::{Frame, Profile, ProfileBuilder};
 use pprof::{ProfilerGuardBuilder, Report};
 use prost::Message as _;
 use tokio::sync::Mutex;
+use tokio::task::{JoinError, spawn_blocking};
 
 /// Libraries that are unsafe to unwind through: the interrupted thread may hold their locks.
 const UNWIND_BLOCKLIST: [&str; 4] = ["libc", "libgcc", "pthread", "vdso"];
@@ -40,6 +41,16 @@ pub(super) async fn cpu(request: AdminRequest) -> AdminResponse {
     }
 }
 
+#[derive(Debug, thiserror::Error)]
+enum ProfileError {
+    #[error("cannot start the profiler: {0}")]
+    Start(pprof::Error),
+    #[error("cannot read the profile: {0}")]
+    Read(pprof::Error),
+    #[error("the profiler failed: {0}")]
+    Task(#[from] JoinError),
+}
+
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 struct ProfileOptions {
     seconds: u64,
@@ -55,27 +66,26 @@ impl ProfileOptions {
         })
     }
 
-    async fn measure(self) -> Result<Profile, String> {
+    async fn measure(self) -> Result<Profile, ProfileError> {
+        // Starting and reporting read the program's symbols, which can take seconds. This thread also fetches
+        // certificates and configuration, so it must not wait for that.
+        let builder = ProfilerGuardBuilder::default().frequency(self.frequency);
+        let guard = spawn_blocking(move || builder.blocklist(&UNWIND_BLOCKLIST).build())
+            .await?
+            .map_err(ProfileError::Start)?;
+
         let start_time = SystemTime::now()
             .duration_since(UNIX_EPOCH)
             .unwrap_or_default();
         let started = Instant::now();
-        let guard = ProfilerGuardBuilder::default()
-            .frequency(self.frequency)
-            .blocklist(&UNWIND_BLOCKLIST)
-            .build()
-            .map_err(|error| format!("cannot start the profiler: {error}"))?;
         tokio::time::sleep(Duration::from_secs(self.seconds)).await;
         let elapsed = started.elapsed();
-        // Symbolization is slow, so it must not block this thread.
-        let symbolized = tokio::task::spawn_blocking(move || {
-            let report = guard.report().build();
-            report.map(|report| self.profile(&report, start_time, elapsed))
-        });
-        match symbolized.await {
-            Ok(report) => report.map_err(|error| format!("cannot read the profile: {error}")),
-            Err(error) => Err(format!("cannot read the profile: {error}")),
-        }
+
+        spawn_blocking(move || {
+            let report = guard.report().build().map_err(ProfileError::Read)?;
+            Ok(self.profile(&report, start_time, elapsed))
+        })
+        .await?
     }
 
     fn profile(self, report: &Report, start_time: Duration, elapsed: Duration) -> Profile {
