@@ -17,7 +17,7 @@
 //! | [`balance`] | load balancing |
 //! | [`telemetry`] | access log formats, metric overrides, tracing settings |
 //! | [`settings`] | the settings that apply to all services |
-//! | `pattern` | regular expressions with a memory budget |
+//! | `pattern` | regular expressions with limits on memory and work |
 
 pub mod attributes;
 pub mod authz;
@@ -37,3 +37,5 @@ pub mod telemetry;
 mod test_regex;
 pub mod traffic;
 pub mod validate;
+
+pub use crate::pattern::{SearchLimit, limit_searches};

@@ -7,6 +7,7 @@
 mod budget;
 mod lease;
 mod pool;
+mod search;
 
 use std::sync::Arc;
 
@@ -15,6 +16,8 @@ use regex::bytes::{Captures, Regex, RegexBuilder};
 pub(crate) use self::budget::{Budget, Usage, charge_to, measure, with_budgets, with_pool};
 pub(crate) use self::lease::Lease;
 pub use self::pool::RegexPool;
+use self::search::Searcher;
+pub use self::search::{SearchLimit, limit_searches};
 
 /// Maximum length of an expression, in bytes. Gateway API allows 4096 for a header match.
 const MAX_REGEX_LEN: usize = 4096;
@@ -24,12 +27,12 @@ const MAX_COMPILED_SIZE: usize = 1 << 18;
 
 /// A regex that must match the entire value. Clones share the search caches, which those of a [`Regex`] do not.
 #[derive(Debug, Clone)]
-pub struct Pattern(Arc<Regex>);
+pub struct Pattern(Arc<Searcher>);
 
 /// Replaces every match of a regex.
 #[derive(Debug, Clone)]
 pub(crate) struct Substitution {
-    expression: Arc<Regex>,
+    expression: Arc<Searcher>,
     parts: Box<[Part]>,
 }
 
@@ -82,6 +85,11 @@ impl Pattern {
 
     /// Whether the whole value matches.
     pub fn matches(&self, value: &[u8]) -> bool {
+        self.try_match(value) == Ok(true)
+    }
+
+    /// Like [`Self::matches`], for a caller that goes on past the limit of [`limit_searches`].
+    pub(crate) fn try_match(&self, value: &[u8]) -> Result<bool, SearchLimit> {
         self.0.is_match(value)
     }
 }
@@ -99,7 +107,7 @@ impl Substitution {
             }
         }
         let expression = budget::compile_within_budget(expression, |size| build(expression, size))?;
-        let groups = expression.captures_len();
+        let groups = expression.regex.captures_len();
         let mut parts = Vec::new();
         let mut literal = String::new();
         let mut rest = text.chars();
@@ -128,15 +136,25 @@ impl Substitution {
         })
     }
 
-    /// Replaces all matches, from left to right. `None` if the result is not UTF-8 or is too long.
+    /// Replaces all matches, from left to right. `None` if the result is not UTF-8 or is too long, or past the search limit.
     pub(crate) fn apply(&self, value: &str) -> Option<String> {
+        limit_searches(|| self.replace_all(value)).ok()?
+    }
+
+    fn replace_all(&self, value: &str) -> Option<String> {
+        // Each search may read to the end of the value, and copies the groups' offsets at each step.
+        let weight = self.expression.regex.captures_len().div_ceil(16);
+        let charge = |from: usize| self.expression.charge((value.len() - from) * weight).ok();
+        charge(0)?;
+
         let mut output = Vec::with_capacity(value.len());
         let mut from = 0;
-        for captures in self.expression.captures_iter(value.as_bytes()) {
+        for captures in self.expression.regex.captures_iter(value.as_bytes()) {
             let whole = captures.get(0)?;
             output.extend_from_slice(value.as_bytes().get(from..whole.start())?);
             self.expand(&captures, &mut output);
             from = whole.end();
+            charge(from)?;
             if output.len() > MAX_RESULT_LEN {
                 return None;
             }

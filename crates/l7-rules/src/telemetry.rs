@@ -16,6 +16,7 @@ use tracing::warn;
 pub use self::format::LogFormat;
 pub use self::metrics::{EvaluatedOverrides, MetricOverrides};
 use crate::attributes::{Expression, Headers, Stream};
+use crate::pattern::limit_searches;
 
 /// Maximum bytes of a header value that are captured for telemetry.
 const MAX_HEADER_VALUE_BYTES: usize = 1024;
@@ -146,7 +147,9 @@ impl Telemetry {
             return vec![LogEntry::Builtin];
         };
         let enabled = logs.iter().filter(|log| {
-            let matches = |filter: &Expression| filter.is_true(attrs);
+            // A long header must not keep a request out of the log.
+            let matches =
+                |filter: &Expression| limit_searches(|| filter.is_true(attrs)).unwrap_or(true);
             log.filter.as_ref().is_none_or(matches)
         });
         let entries = enabled.map(|log| match &log.sink {

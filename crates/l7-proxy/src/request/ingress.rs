@@ -126,6 +126,7 @@ pub(super) fn find_route(
     match routing {
         Routing::Matched(matched) => Ok(Some(matched)),
         Routing::NoRoute => Err(LocalReply::route_error(RouteError::NoRoute)),
+        Routing::SearchLimit => Err(LocalReply::route_error(RouteError::SearchLimit)),
         Routing::HttpsRedirect => Err(https_redirect(&request.uri)?),
         Routing::Misdirected => {
             let failure = Failure::Misdirected(client.listener.name.clone());

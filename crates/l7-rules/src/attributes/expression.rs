@@ -137,29 +137,6 @@ impl Expression {
         }
     }
 
-    /// How many bytes its regular expressions would read. It runs none of them.
-    pub fn matched_bytes(&self, attrs: &dyn Source) -> usize {
-        match self {
-            Self::Matches(subject, _) => subject.input_bytes(attrs),
-            Self::Call(_, arguments) => arguments
-                .iter()
-                .map(|argument| argument.matched_bytes(attrs))
-                .sum(),
-            Self::Operand(..) | Self::Text(_) | Self::Number(_) | Self::Bool(_) => 0,
-        }
-    }
-
-    fn input_bytes(&self, attrs: &dyn Source) -> usize {
-        match self {
-            Self::Matches(subject, _) => subject.input_bytes(attrs),
-            Self::Call(_, arguments) => arguments
-                .iter()
-                .map(|argument| argument.input_bytes(attrs))
-                .sum(),
-            leaf => leaf.eval(attrs).map_or(0, |value| value.encode().len()),
-        }
-    }
-
     /// Whether the expression evaluates to true.
     pub(crate) fn is_true(&self, attrs: &dyn Source) -> bool {
         self.eval(attrs) == Some(Value::Bool(true))
@@ -182,7 +159,7 @@ impl Expression {
             Self::Number(number) => Some(Value::Number(*number)),
             Self::Bool(flag) => Some(Value::Bool(*flag)),
             Self::Matches(subject, pattern) => match subject.eval(attrs)? {
-                Value::Text(text) => Some(Value::Bool(pattern.matches(&text))),
+                Value::Text(text) => pattern.try_match(&text).ok().map(Value::Bool),
                 _ => None,
             },
             Self::Call(Operation::ToText, arguments) => {

@@ -18,7 +18,7 @@ use rand::Rng;
 use super::headers::FORWARDED_PROTO;
 use super::hostname;
 use super::listeners::{Listener, ListenerPort, Listeners};
-use crate::pattern::PatternError;
+use crate::pattern::{PatternError, limit_searches};
 use crate::route::merged::{MatchedRoute, MergedTable, Seniority, SingleRoute};
 use crate::route::{RouteError, RouteRequest, Rule, TcpTable, TcpTarget};
 use crate::validate::split_host;
@@ -125,6 +125,8 @@ pub enum Routing {
     HttpsRedirect,
     /// The host belongs to another listener than the handshake did, so the client must open another connection.
     Misdirected,
+    /// The routes' regular expressions are too costly for this request.
+    SearchLimit,
 }
 
 impl Body {
@@ -291,6 +293,16 @@ impl Routes {
 
     /// Routes a request.
     pub fn route(
+        &self,
+        listeners: &Listeners,
+        handshake: Handshake<'_>,
+        request: &RouteRequest<'_>,
+    ) -> Routing {
+        limit_searches(|| self.find_route(listeners, handshake, request))
+            .unwrap_or(Routing::SearchLimit)
+    }
+
+    fn find_route(
         &self,
         listeners: &Listeners,
         handshake: Handshake<'_>,

@@ -123,6 +123,7 @@ impl Gateway {
                 Routing::NoRoute => "404".into(),
                 Routing::HttpsRedirect => "301".into(),
                 Routing::Misdirected => "421".into(),
+                Routing::SearchLimit => "500".into(),
             };
             assert_eq!(actual, *expected, "SNI {server_name:?}, {text}");
         }

@@ -18,6 +18,7 @@ use std::sync::Arc;
 use regex::bytes::Regex;
 
 use super::pool::{Compilation, RegexPool};
+use super::search::Searcher;
 use super::{MAX_COMPILED_SIZE, PatternError};
 
 /// Bytes for the expressions of one namespace in one resource: 2,048 of up to 16 KiB compiled, or 128 of 256 KiB.
@@ -49,7 +50,7 @@ pub(crate) struct Budget {
 
 #[derive(Debug, Clone)]
 pub(super) struct Compiled {
-    result: Result<Arc<Regex>, PatternError>,
+    result: Result<Arc<Searcher>, PatternError>,
     /// A failed attempt is charged too, which bounds the time that compiling takes.
     pub(super) cost: usize,
 }
@@ -121,7 +122,7 @@ pub(crate) fn charge_to(namespace: &str, build_route: impl FnOnce()) {
 pub(super) fn compile_within_budget(
     expression: &str,
     build: impl Fn(usize) -> Result<Regex, PatternError>,
-) -> Result<Arc<Regex>, PatternError> {
+) -> Result<Arc<Searcher>, PatternError> {
     BUDGETS.with_borrow_mut(|budgets| match budgets {
         Some(budgets) => {
             let namespace = &budgets.namespace;
@@ -184,7 +185,7 @@ impl Budget {
         &mut self,
         expression: &str,
         build: impl Fn(usize) -> Result<Regex, PatternError>,
-    ) -> Result<Arc<Regex>, PatternError> {
+    ) -> Result<Arc<Searcher>, PatternError> {
         let known = self.charge_known(expression);
         let result = known.unwrap_or_else(|| self.charge_new(expression, build));
         self.usage.0.push(Request {
@@ -195,7 +196,7 @@ impl Budget {
     }
 
     /// The outcome for an expression, unless only compiling it can determine that.
-    fn charge_known(&mut self, expression: &str) -> Option<Result<Arc<Regex>, PatternError>> {
+    fn charge_known(&mut self, expression: &str) -> Option<Result<Arc<Searcher>, PatternError>> {
         if let Some(compiled) = self.charged.get(expression) {
             return Some(compiled.result.clone());
         }
@@ -210,7 +211,7 @@ impl Budget {
         &mut self,
         expression: &str,
         build: impl Fn(usize) -> Result<Regex, PatternError>,
-    ) -> Result<Arc<Regex>, PatternError> {
+    ) -> Result<Arc<Searcher>, PatternError> {
         let mut compiled = Compiled {
             result: Err(PatternError::TooLarge),
             cost: 0,
@@ -220,7 +221,7 @@ impl Budget {
             if self.spent + size > NAMESPACE_BUDGET {
                 break;
             }
-            compiled.result = build(size).map(Arc::new);
+            compiled.result = build(size).map(Searcher::new).map(Arc::new);
             if !matches!(compiled.result, Err(PatternError::TooLarge)) {
                 break;
             }
@@ -232,7 +233,7 @@ impl Budget {
         &mut self,
         expression: Box<str>,
         compiled: Compiled,
-    ) -> Result<Arc<Regex>, PatternError> {
+    ) -> Result<Arc<Searcher>, PatternError> {
         if self.spent + compiled.cost > NAMESPACE_BUDGET {
             self.spent = NAMESPACE_BUDGET;
             return Err(PatternError::Budget);
@@ -255,6 +256,6 @@ impl Usage {
     }
 }
 
-fn is_granted(result: &Result<Arc<Regex>, PatternError>) -> bool {
+fn is_granted(result: &Result<Arc<Searcher>, PatternError>) -> bool {
     !matches!(result, Err(PatternError::Budget))
 }

@@ -4,6 +4,7 @@
 use http::StatusCode;
 
 use super::fault::Abort;
+use crate::pattern::SearchLimit;
 
 /// Why a request or connection is not forwarded to a backend.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
@@ -30,6 +31,8 @@ pub enum RouteError<'t> {
     NoHost,
     #[error("the route's rewrite produced an invalid path")]
     BadRewrite,
+    #[error("{SearchLimit}")]
+    SearchLimit,
     #[error("aborted by the route's fault injection")]
     Fault(Abort),
 }
@@ -42,9 +45,11 @@ impl RouteError<'_> {
             Self::NoCluster(_) => StatusCode::SERVICE_UNAVAILABLE,
             Self::Origin => StatusCode::FORBIDDEN,
             Self::NoHost => StatusCode::BAD_REQUEST,
-            Self::InvalidRule(_) | Self::InvalidBackend(_) | Self::NoBackend | Self::BadRewrite => {
-                StatusCode::INTERNAL_SERVER_ERROR
-            }
+            Self::InvalidRule(_)
+            | Self::InvalidBackend(_)
+            | Self::NoBackend
+            | Self::BadRewrite
+            | Self::SearchLimit => StatusCode::INTERNAL_SERVER_ERROR,
             Self::Fault(abort) => abort.status,
         }
     }
@@ -65,6 +70,7 @@ impl RouteError<'_> {
             | Self::InvalidBackend(_)
             | Self::NoBackend
             | Self::BadRewrite
+            | Self::SearchLimit
             | Self::NoCluster(_) => UNAVAILABLE,
         })
     }
@@ -80,6 +86,7 @@ impl RouteError<'_> {
             Self::Origin => "cors_origin",
             Self::NoHost => "DPE",
             Self::BadRewrite => "bad_rewrite",
+            Self::SearchLimit => "regex_limit",
             Self::Fault(_) => "FI",
         }
     }

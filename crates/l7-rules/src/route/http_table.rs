@@ -157,13 +157,12 @@ impl HttpTable {
         now: UnixTime,
         rng: &mut impl rand::Rng,
     ) -> RouteAction<'_> {
-        match self.find(request) {
-            Some(matched) => matched.decide(request, now, rng),
-            None => RouteAction::Local(LocalAction::Reject {
-                rule: None,
-                reason: RouteError::NoRoute,
-            }),
-        }
+        let reason = match pattern::limit_searches(|| self.find(request)) {
+            Ok(Some(matched)) => return matched.decide(request, now, rng),
+            Ok(None) => RouteError::NoRoute,
+            Err(_) => RouteError::SearchLimit,
+        };
+        RouteAction::Local(LocalAction::Reject { rule: None, reason })
     }
 
     /// The rules, older routes first.

@@ -17,7 +17,7 @@ use super::conditions::Conditions;
 use super::filters::Filters;
 use super::http_table::path_matcher;
 use super::paths::PathMatcher;
-use crate::pattern::Lease;
+use crate::pattern::{Lease, limit_searches};
 use crate::rate_limit::PortLimits;
 use crate::validate::split_host;
 
@@ -121,9 +121,10 @@ impl InboundPolicy {
         if let Some(reason) = &self.invalid {
             return InboundVerdict::Denied(format!("a route of the Server is invalid: {reason}"));
         }
-        match self.best_match(request) {
-            Some((route, _)) => authorize(&route.callers, caller),
-            None => InboundVerdict::NoRoute,
+        match limit_searches(|| self.best_match(request)) {
+            Ok(Some((route, _))) => authorize(&route.callers, caller),
+            Ok(None) => InboundVerdict::NoRoute,
+            Err(limit) => InboundVerdict::Denied(limit.to_string()),
         }
     }
 
@@ -133,7 +134,10 @@ impl InboundPolicy {
         {
             return None;
         }
-        let (route, matched) = self.best_match(request)?;
+        let (route, matched) = match limit_searches(|| self.best_match(request)) {
+            Ok(found) => found?,
+            Err(limit) => return Some(Filtered::Refused(limit.to_string())),
+        };
         let refused = |reason: &str| {
             Filtered::Refused(format!(
                 "the filters of the Server's route cannot be applied: {reason}"

@@ -7,6 +7,7 @@ use http::HeaderName;
 use proto::waypoint as wire;
 
 use crate::attributes::{Expression, Stream};
+use crate::pattern::limit_searches;
 
 /// Maximum length of a tag value, in bytes.
 const MAX_TAG_VALUE_BYTES: usize = 256;
@@ -115,8 +116,12 @@ impl EvaluatedOverrides {
             room -= length;
             text[..length].into()
         });
+
+        // Past the limit, only the tags with a `matches()` are unknown.
+        let mut evaluated = Box::default();
+        let _ = limit_searches(|| evaluated = values.collect());
         Self {
-            values: values.collect(),
+            values: evaluated,
             overrides: Arc::clone(overrides),
         }
     }

@@ -53,17 +53,12 @@ struct Verification {
     error: String,
 }
 
-/// A callback's deadline cannot interrupt a match, whose time grows with the size of the expression times that of its input.
-/// This limits that product for a plugin of another namespace.
-const MAX_MATCH_COST: usize = 1 << 29;
-
 /// What the foreign functions keep for one VM.
 #[derive(Default)]
 pub(super) struct ForeignFunctions {
     /// By token, each with its size.
     expressions: HashMap<u32, (Expression, usize)>,
     next_token: u32,
-    max_match_cost: Option<usize>,
     declarations: HashMap<String, Declaration>,
     held_bytes: usize,
     /// The most that was ever held, which stays charged to the VM.
@@ -71,13 +66,6 @@ pub(super) struct ForeignFunctions {
 }
 
 impl ForeignFunctions {
-    pub(super) fn new(plugin: &wasm::Plugin) -> Self {
-        Self {
-            max_match_cost: plugin.reservation().has_budget().then_some(MAX_MATCH_COST),
-            ..Self::default()
-        }
-    }
-
     pub(super) fn call(
         &mut self,
         mut call: ForeignCall<'_>,
@@ -117,18 +105,13 @@ impl ForeignFunctions {
                 self.next_token = self.next_token.wrapping_add(1);
             }
             b"expr_evaluate" => {
-                let (expression, bytes) =
-                    self.expressions.get(&token()?).ok_or(Status::NotFound)?;
-                if self.max_match_cost.is_some_and(|limit| {
-                    expression.matched_bytes(attributes).saturating_mul(*bytes) > limit
-                }) {
+                let (expression, _) = self.expressions.get(&token()?).ok_or(Status::NotFound)?;
+                // A callback's deadline cannot interrupt a search.
+                let Ok(value) = l7_rules::limit_searches(|| expression.eval(attributes)) else {
                     unknown.report("function", b"expr_evaluate beyond its limit for matches()");
                     return Err(Status::InternalFailure);
-                }
-                *call.result = expression
-                    .eval(attributes)
-                    .ok_or(Status::InternalFailure)?
-                    .encode();
+                };
+                *call.result = value.ok_or(Status::InternalFailure)?.encode();
             }
             b"expr_delete" => {
                 self.held_bytes -= self

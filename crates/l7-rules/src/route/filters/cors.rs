@@ -8,7 +8,7 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::{Method, StatusCode};
 use proto::waypoint::Dialect;
 
-use crate::pattern::{Pattern, PatternError};
+use crate::pattern::{Pattern, PatternError, limit_searches};
 
 /// A route's CORS policy.
 #[derive(Debug, Clone)]
@@ -199,9 +199,11 @@ impl Cors {
                 let requested = origin.to_str().ok().and_then(split_origin);
                 requested
                     .is_some_and(|requested| origins.iter().any(|origin| origin.matches(requested)))
-                    || patterns
-                        .iter()
-                        .any(|pattern| pattern.matches(origin.as_bytes()))
+                    || limit_searches(|| {
+                        patterns
+                            .iter()
+                            .any(|pattern| pattern.matches(origin.as_bytes()))
+                    }) == Ok(true)
             }
         }
     }

@@ -182,3 +182,16 @@ fn regex_rewrite_preserves_the_query() {
         path("the route's rule is invalid: rewrite: path expression \"(a\": unclosed group")
     );
 }
+
+#[test]
+fn a_request_past_the_search_limit_takes_no_later_route() {
+    let table =
+        HttpTable::in_order(&[route("r", [rule("~/[ab]*a[ab]{900} -> v1"), rule("-> v2")])]);
+    let input = TestRequest::new(&format!("/{}", "a".repeat(10_000)));
+    match table.route(&input.request(), NOW, &mut rng()) {
+        RouteAction::Local(LocalAction::Reject { reason, .. }) => {
+            assert_eq!(reason, crate::route::RouteError::SearchLimit)
+        }
+        other => panic!("{other:?}"),
+    }
+}
