@@ -7,6 +7,7 @@
 mod log_index;
 mod spdy;
 mod streams;
+mod websocket;
 
 use std::convert::Infallible;
 use std::path::{Path, PathBuf};
@@ -16,7 +17,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::{Context as _, Result, bail, ensure};
 use capture::Netns;
-use http::header::{CONNECTION, UPGRADE};
+use http::header::{CONNECTION, SEC_WEBSOCKET_KEY, UPGRADE};
 use http::{Request, Response, StatusCode};
 use http_body_util::combinators::BoxBody;
 use http_body_util::{BodyExt as _, Full, StreamBody};
@@ -132,6 +133,14 @@ fn route(state: &StateDir, index: &LogIndex, request: Request<Incoming>) -> Resu
         }
         ["", "portForward", namespace, pod] => {
             let netns = Netns::open(mirror::pod_netns(state, &PodName::new(namespace, pod))?)?;
+            if request.headers().contains_key(SEC_WEBSOCKET_KEY) {
+                let port = query.values("port").next().context("no port given")?;
+                return websocket::forward(
+                    request,
+                    netns,
+                    port.parse().context("one port is supported")?,
+                );
+            }
             upgrade(request, "portforward.k8s.io", |session| {
                 streams::forward(session, netns)
             })

@@ -149,14 +149,21 @@ pub(super) async fn forward(mut session: Session, netns: Netns) {
     }
 }
 
+pub(super) async fn connect_to_localhost(
+    netns: &Netns,
+    port: u16,
+) -> Result<tokio::net::TcpStream> {
+    let connected = match connect_from(netns, (Ipv4Addr::LOCALHOST, port).into()).await {
+        Err(_) => connect_from(netns, (Ipv6Addr::LOCALHOST, port).into()).await,
+        connected => connected,
+    };
+    connected.with_context(|| format!("cannot connect to localhost:{port} in the pod"))
+}
+
 async fn relay(stream: Stream, netns: &Netns) -> Result<()> {
     let connect = async {
         let port: u16 = stream.header("port").parse().context("the header `port`")?;
-        let connected = match connect_from(netns, (Ipv4Addr::LOCALHOST, port).into()).await {
-            Err(_) => connect_from(netns, (Ipv6Addr::LOCALHOST, port).into()).await,
-            connected => connected,
-        };
-        connected.with_context(|| format!("cannot connect to localhost:{port} in the pod"))
+        connect_to_localhost(netns, port).await
     };
     match connect.await {
         Ok(socket) => {
