@@ -67,8 +67,7 @@ impl Query for PortQuery {
         let policy = index
             .linkerd_inbound(&self.workload, self.port)
             .zip(index.linkerd());
-        let namespace = self.workload.namespace.as_deref().unwrap_or_default();
-        let answer = policy.map(|(policy, settings)| server(&policy, namespace, settings));
+        let answer = policy.map(|(policy, settings)| server(&policy, settings));
         (answer, index.linkerd_inbound_dependencies(&self.workload))
     }
 }
@@ -116,18 +115,12 @@ impl InboundServerPolicies for InboundService {
     }
 }
 
-fn server(policy: &Inbound, namespace: &str, settings: &Settings) -> api::Server {
-    let http = || {
-        policy
-            .http_routes
-            .iter()
-            .map(|route| http_route(route, namespace))
-            .collect()
-    };
+fn server(policy: &Inbound, settings: &Settings) -> api::Server {
+    let http = || policy.http_routes.iter().map(http_route).collect();
     let limit = policy
         .rate_limit
         .as_ref()
-        .map(|limit| rate_limit(limit, namespace, settings));
+        .map(|limit| rate_limit(limit, settings));
     let kind = match policy.protocol {
         Protocol::Detect => proxy_protocol::Kind::Detect(proxy_protocol::Detect {
             timeout: Some(DETECT_TIMEOUT),
@@ -143,11 +136,7 @@ fn server(policy: &Inbound, namespace: &str, settings: &Settings) -> api::Server
             local_rate_limit: limit,
         }),
         Protocol::Grpc => proxy_protocol::Kind::Grpc(proxy_protocol::Grpc {
-            routes: policy
-                .grpc_routes
-                .iter()
-                .map(|route| grpc_route(route, namespace))
-                .collect(),
+            routes: policy.grpc_routes.iter().map(grpc_route).collect(),
         }),
         Protocol::Opaque => proxy_protocol::Kind::Opaque(proxy_protocol::Opaque {}),
         Protocol::Tls => proxy_protocol::Kind::Tls(proxy_protocol::Tls {}),
@@ -155,7 +144,7 @@ fn server(policy: &Inbound, namespace: &str, settings: &Settings) -> api::Server
     api::Server {
         protocol: Some(api::ProxyProtocol { kind: Some(kind) }),
         server_ips: Vec::new(),
-        authorizations: authorizations(&policy.authorizations, namespace),
+        authorizations: authorizations(&policy.authorizations),
         labels: labels(&policy.server),
     }
 }
@@ -170,15 +159,16 @@ fn labels(reference: &Reference) -> HashMap<String, String> {
     ])
 }
 
-fn metadata(reference: &Reference, kind: &str, namespace: &str) -> Metadata {
+/// As in Linkerd, without a namespace: it is always the workload's.
+fn metadata(reference: &Reference, kind: &str) -> Metadata {
     match reference.is_default() {
         true => convert::builtin(&reference.name),
-        false => convert::resource((reference.group, kind), namespace, &reference.name, 0),
+        false => convert::resource((reference.group, kind), "", &reference.name, 0),
     }
 }
 
 /// Leaves out an authorization without networks: it admits no client, and a sidecar would reject the whole policy.
-fn authorizations(list: &[Authorization], namespace: &str) -> Vec<api::Authz> {
+fn authorizations(list: &[Authorization]) -> Vec<api::Authz> {
     let network = |network: &linkerd_policy::Network| api::Network {
         net: Some(network.net.into()),
         except: network.except.iter().map(|net| (*net).into()).collect(),
@@ -192,7 +182,6 @@ fn authorizations(list: &[Authorization], namespace: &str) -> Vec<api::Authz> {
         metadata: Some(metadata(
             &of.reference,
             &of.reference.kind.to_ascii_lowercase(),
-            namespace,
         )),
     };
     list.iter()
@@ -227,7 +216,7 @@ fn permit(authentication: &Authentication) -> authn::Permit {
     })
 }
 
-fn http_route(route: &Route, namespace: &str) -> api::HttpRoute {
+fn http_route(route: &Route) -> api::HttpRoute {
     use http_route::filter::Kind;
     let filter = |filter| {
         let kind = match filter {
@@ -247,14 +236,14 @@ fn http_route(route: &Route, namespace: &str) -> api::HttpRoute {
             .collect(),
     };
     api::HttpRoute {
-        metadata: Some(metadata(&route.reference, route.reference.kind, namespace)),
+        metadata: Some(metadata(&route.reference, route.reference.kind)),
         hosts: rules::hosts(&route.hostnames),
-        authorizations: authorizations(&route.authorizations, namespace),
+        authorizations: authorizations(&route.authorizations),
         rules: inbound_rules(&route.rules).iter().map(rule).collect(),
     }
 }
 
-fn grpc_route(route: &Route, namespace: &str) -> api::GrpcRoute {
+fn grpc_route(route: &Route) -> api::GrpcRoute {
     use grpc_route::filter::Kind;
     let filter = |filter| {
         let kind = match filter {
@@ -275,14 +264,14 @@ fn grpc_route(route: &Route, namespace: &str) -> api::GrpcRoute {
             .collect(),
     };
     api::GrpcRoute {
-        metadata: Some(metadata(&route.reference, route.reference.kind, namespace)),
+        metadata: Some(metadata(&route.reference, route.reference.kind)),
         hosts: rules::hosts(&route.hostnames),
-        authorizations: authorizations(&route.authorizations, namespace),
+        authorizations: authorizations(&route.authorizations),
         rules: inbound_rules(&route.rules).iter().map(rule).collect(),
     }
 }
 
-fn rate_limit(policy: &RateLimit, namespace: &str, settings: &Settings) -> api::HttpLocalRateLimit {
+fn rate_limit(policy: &RateLimit, settings: &Settings) -> api::HttpLocalRateLimit {
     let limit = |requests_per_second| Limit {
         requests_per_second,
     };
@@ -297,7 +286,7 @@ fn rate_limit(policy: &RateLimit, namespace: &str, settings: &Settings) -> api::
     });
     let kind = (Reference::POLICY_GROUP, "HTTPLocalRateLimitPolicy");
     api::HttpLocalRateLimit {
-        metadata: Some(convert::resource(kind, namespace, &policy.name, 0)),
+        metadata: Some(convert::resource(kind, "", &policy.name, 0)),
         total: policy.total.map(limit),
         identity: policy.identity.map(limit),
         overrides: overrides.collect(),

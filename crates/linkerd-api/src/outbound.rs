@@ -91,9 +91,12 @@ impl TrafficQuery {
         {
             return None;
         }
-        let protocol = match index.linkerd_is_opaque(address) {
-            true => Declared::Opaque,
-            false => Declared::None,
+        let protocol = |is_opaque| {
+            if is_opaque {
+                Declared::Opaque
+            } else {
+                Declared::None
+            }
         };
         let Some((network, denies)) = index.linkerd_egress(address.ip(), &self.client_namespace)
         else {
@@ -101,7 +104,7 @@ impl TrafficQuery {
             let backend = backend::forward(metadata.clone(), address);
             return Some(Parent::new(
                 metadata,
-                protocol,
+                protocol(index.linkerd_is_opaque(address)),
                 backend,
                 Unmatched::Fallback,
                 index,
@@ -119,7 +122,7 @@ impl TrafficQuery {
             annotations: outbound.annotations,
             ..Parent::new(
                 metadata.clone(),
-                protocol,
+                protocol(outbound.is_opaque),
                 backend::forward(metadata, address),
                 unmatched,
                 index,

@@ -189,7 +189,7 @@ impl Resource {
 type RouteParts<'a> = (&'a [ParentReference], &'a [String], Rules);
 
 fn http_parts(spec: &kinds::HTTPRouteSpec) -> RouteParts<'_> {
-    let mut rules = non_empty(&spec.rules);
+    let mut rules = spec.rules.clone();
     for rule in &mut rules {
         rule.matches = non_empty(&rule.matches);
     }

@@ -38,8 +38,13 @@ route!(TLSRoute, L4RouteSpec);
 pub struct HTTPRouteSpec {
     pub parent_refs: Vec<ParentReference>,
     pub hostnames: Vec<String>,
-    /// An empty list means one rule that matches everything.
+    /// By default, one rule that matches everything. An empty list means the same, except to Linkerd.
+    #[serde(default = "default_rules")]
     pub rules: Vec<HTTPRouteRule>,
+}
+
+fn default_rules() -> Vec<HTTPRouteRule> {
+    vec![HTTPRouteRule::default()]
 }
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

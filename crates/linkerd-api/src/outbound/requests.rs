@@ -199,6 +199,8 @@ pub(super) fn http_routes(parent: &Parent<'_>) -> Vec<HttpRoute> {
             filters: filters(source.filters(rule)),
             backends: distribution!(http_route, parent, backends),
             timeouts: Some(source.timeouts(rule)),
+            #[expect(deprecated, reason = "sidecars before 2.16 read only this field")]
+            request_timeout: source.timeouts(rule).request,
             retry: source.http_retry(rule),
             ..Default::default()
         }
@@ -245,6 +247,8 @@ pub(super) fn grpc_routes(parent: &Parent<'_>) -> Vec<GrpcRoute> {
             filters: filters(source.filters(rule)),
             backends: distribution!(grpc_route, parent, backends),
             timeouts: Some(source.timeouts(rule)),
+            #[expect(deprecated, reason = "sidecars before 2.16 read only this field")]
+            request_timeout: source.timeouts(rule).request,
             retry: source.grpc_retry(),
             ..Default::default()
         }

@@ -12,6 +12,7 @@ pub(crate) mod policy;
 mod rate_limit;
 pub(crate) mod route_tables;
 pub(crate) mod routes;
+mod sidecar_backends;
 pub(crate) mod workload;
 
 use std::collections::BTreeSet;

@@ -20,6 +20,7 @@ use proto::workload::AppProtocol;
 use super::egress_ranges::{Division, Ranges, divide};
 use super::route_tables::ParentPort;
 use super::routes::NEEDS_WAYPOINT;
+use super::workload::service_opaque_ports;
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{Derivation, Priority, Table, Work};
 use crate::index::routes::siblings::routes_for;
@@ -143,6 +144,16 @@ pub(crate) fn linkerd_egress(
         .or_else(|| divisions.get(state.linkerd()?.egress_namespace.as_str()))?;
     let (name, _) = division.iter().find(|(_, ranges)| ranges.contains(ip))?;
     Some((name.key(Kind::EgressNetwork), egress_denies(state, name)))
+}
+
+/// Whether a sidecar relays a connection to this port without protocol detection.
+pub(crate) fn is_opaque(state: &State, name: &NamespacedName, port: u16) -> bool {
+    state.linkerd.egress.get(name).is_some_and(|network| {
+        service_opaque_ports(state, &network.annotations, &Namespace::default(), &|_| {
+            None
+        })
+        .contains(port)
+    })
 }
 
 /// The ports that its routes name.

@@ -10,6 +10,7 @@ use kinds::Kind;
 use kinds::linkerd::INBOUND_PORT;
 use proto::workload as wire;
 
+use super::sidecar_backends;
 use crate::index::state::State;
 use crate::index::workloads::addresses::{Claimant, address_claimants};
 use crate::index::workloads::binding::bind_service;
@@ -188,6 +189,7 @@ pub(crate) fn workload_at(state: &State, ip: IpAddr) -> Option<wire::Workload> {
 
 fn member_endpoints(state: &State, target: &ServiceTarget, service: &Service) -> Vec<Endpoint> {
     let key = workload::service_key(state.mesh(), &target.service);
+    let is_pod_port = sidecar_backends::is_pod_port(state, &target.service, service, target.port);
     let mut endpoints = BTreeMap::new();
     for member in candidates(state, target, service) {
         let mut ports = member
@@ -197,6 +199,8 @@ fn member_endpoints(state: &State, target: &ServiceTarget, service: &Service) ->
             .flat_map(|list| &list.ports);
         let port = ports.find(|port| port.service_port == u32::from(target.port));
         let port = port.and_then(|port| u16::try_from(port.target_port).ok());
+        let port =
+            port.or((is_pod_port && member.services.contains_key(&key)).then_some(target.port));
         let is_ready = member.status() == wire::WorkloadStatus::Healthy
             || service.membership == Membership::All;
         let (Some(ip), Some(port), true) = (address(&member, service), port, is_ready) else {

@@ -97,7 +97,13 @@ impl ParentPort<'_> {
             let Some(Target::Destination(destination)) = &mut backend.target else {
                 continue;
             };
-            self.add_accrual(&mut destination.traffic_policy);
+            // An EgressNetwork has no other endpoint to use.
+            if !destination
+                .hostname
+                .ends_with(crate::input::linkerd::egress::HOST_SUFFIX)
+            {
+                self.add_accrual(&mut destination.traffic_policy);
+            }
             if is_annotated {
                 // Linkerd limits these retries only per request.
                 let policy = destination.traffic_policy.get_or_insert_default();

@@ -6,7 +6,8 @@ use proto::waypoint::Protocol;
 use proto::waypoint::gateway_route::Route as WireRoute;
 
 use super::destinations::{Declared, declared_protocol};
-use super::egress::egress_ports;
+use super::egress::{self, egress_ports};
+use super::sidecar_backends::SidecarResolver;
 use crate::index::engine::{Links, Table};
 use crate::index::findings::Findings;
 use crate::index::routes::route::RouteStatus;
@@ -46,6 +47,8 @@ pub struct Outbound {
     pub annotations: Annotations,
     /// The routes of one kind, oldest first.
     pub routes: Vec<OutboundRoute>,
+    /// Whether connections are relayed without protocol detection.
+    pub is_opaque: bool,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -199,7 +202,7 @@ pub(crate) fn linkerd_outbound(
         .get(key.name())
         .filter(|_| parent.kind == Kind::Service);
     let protocol = match service.map(|service| declared_protocol(state, namespace, service, port)) {
-        None => None,
+        None => egress::is_opaque(state, key.name(), port).then_some(Protocol::Tcp),
         Some(Declared::None) => Some(Protocol::Detect),
         Some(Declared::Http1) => Some(Protocol::Http1),
         Some(Declared::Http2) => Some(Protocol::Http2),
@@ -218,7 +221,7 @@ pub(crate) fn linkerd_outbound(
     let routes = attached.iter().filter_map(|attached| {
         let id = attached.id.name.key(attached.id.kind);
         Some(OutboundRoute {
-            route: tables::route(attached.id, attached.route, port, state)?,
+            route: tables::route(attached.id, attached.route, port, &SidecarResolver(state))?,
             hostnames: store.hostnames(attached.id).to_vec(),
             annotations: annotations(&id),
             id,
@@ -228,6 +231,7 @@ pub(crate) fn linkerd_outbound(
     Outbound {
         annotations: annotations(parent),
         routes: routes.collect(),
+        is_opaque: protocol == Some(Protocol::Tcp),
     }
 }
 

@@ -11,8 +11,8 @@ use super::{egress, profile, route};
 use crate::input::route::ParentKey;
 use crate::object::Problem;
 
-/// The parts of a rule whose values Linkerd validates.
-const CHECKED_FIELDS: [&str; 3] = [".matches[", ".requestRedirect", "HeaderModifier"];
+/// The parts of a rule whose values Linkerd validates: matches, new paths and header modifiers.
+const CHECKED_FIELDS: [&str; 5] = [".matches[", ".path.replace", ".set[", ".add[", ".remove["];
 
 /// The invalid fields of an object.
 pub fn problems(object: &Object, settings: &Settings) -> Vec<Problem> {
@@ -23,7 +23,7 @@ pub fn problems(object: &Object, settings: &Settings) -> Vec<Problem> {
         _ => {}
     }
 
-    let Some(route) = route::parse(object) else {
+    let Some(route) = route::parse(&without_rewrites(object)) else {
         return problems;
     };
     if route.parents.is_empty() && resource.is_none() && !object.kind().is_linkerd() {
@@ -37,6 +37,8 @@ pub fn problems(object: &Object, settings: &Settings) -> Vec<Problem> {
     });
     problems.extend(errors.map(|error| Problem::new(&error.field, &error.message)));
 
+    problems.extend(services_without_port(object));
+
     let mut parents = route.parents.iter();
     if parents.any(|parent| {
         matches!(parent.object, ParentKey::EgressNetwork(_)) && parent.reference.port.is_none()
@@ -48,4 +50,90 @@ pub fn problems(object: &Object, settings: &Settings) -> Vec<Problem> {
     }
     problems.extend(Annotations::invalid_values(object));
     problems
+}
+
+/// Linkerd does not validate a filter that it lacks.
+fn without_rewrites(object: &Object) -> Object {
+    let mut object = object.clone();
+    if let Object::HTTPRoute(route) = &mut object {
+        for filter in std::sync::Arc::make_mut(route)
+            .spec
+            .rules
+            .iter_mut()
+            .flat_map(|rule| &mut rule.filters)
+        {
+            filter.url_rewrite = None;
+        }
+    }
+    object
+}
+
+/// The Gateway API's own validation misses those of the group `core`.
+fn services_without_port(object: &Object) -> Option<Problem> {
+    let rules: Vec<_> = match object {
+        Object::HTTPRoute(route) => route
+            .spec
+            .rules
+            .iter()
+            .map(|rule| &rule.backend_refs)
+            .collect(),
+        Object::GRPCRoute(route) => route
+            .spec
+            .rules
+            .iter()
+            .map(|rule| &rule.backend_refs)
+            .collect(),
+        _ => return None,
+    };
+    rules.iter().enumerate().find_map(|(rule, backends)| {
+        let backend = backends.iter().position(|backend| {
+            backend.port.is_none() && backend.group.as_deref() == Some("core")
+        })?;
+        Some(Problem::new(
+            format!("spec.rules[{rule}].backendRefs[{backend}]"),
+            "a reference to a Service needs a port",
+        ))
+    })
+}
+
+#[cfg(test)]
+mod tests {
+    use kinds::Kind;
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn a_route_is_rejected_for_invalid_values_but_not_for_missing_backends() {
+        let redirect = json!({"path": {"type": "ReplaceFullPath", "replaceFullPath": "a"}});
+        for (rule, field) in [
+            (
+                json!({"backendRefs": [{"name": "missing", "port": 80}]}),
+                None,
+            ),
+            (
+                json!({"backendRefs": [{"group": "core", "name": "web"}]}),
+                Some("backendRefs[0]"),
+            ),
+            (
+                json!({"filters": [{"type": "RequestRedirect", "requestRedirect": redirect}]}),
+                Some("filters[0].path.replaceFullPath"),
+            ),
+            (
+                json!({"filters": [{"type": "RequestHeaderModifier", "requestHeaderModifier": {"remove": ["a b"]}}]}),
+                Some("filters[0].remove[0]"),
+            ),
+        ] {
+            let route = json!({
+                "metadata": {"name": "web", "namespace": "shop"},
+                "spec": {"parentRefs": [{"group": "core", "kind": "Service", "name": "web"}], "rules": [rule]},
+            });
+            let route = kinds::read_object(Kind::HTTPRoute, &route.to_string()).unwrap();
+            let found = problems(&route, &Settings::default());
+            let found = found
+                .first()
+                .and_then(|problem| problem.field.strip_prefix("spec.rules[0]."));
+            assert_eq!(found, field);
+        }
+    }
 }

@@ -8,6 +8,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use ipnet::IpNet;
 use kinds::Loss;
+use kinds::linkerd::annotations::Annotations;
 
 use super::address_set::AddressSet;
 use crate::input::kubernetes::service::ServiceWaypoint;
@@ -24,6 +25,7 @@ pub(crate) struct EgressNetwork {
     /// Why it is not accepted as written.
     pub refusal: Option<Refusal>,
     pub waypoint: ServiceWaypoint,
+    pub annotations: Annotations,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -80,9 +82,11 @@ impl Block {
     }
 }
 
+pub(crate) const HOST_SUFFIX: &str = ".egress.linkerd.invalid";
+
 /// The host name of the service that stands for an EgressNetwork.
 pub(crate) fn hostname(name: &NamespacedName) -> String {
-    format!("{}.{}.egress.linkerd.invalid", name.name, name.namespace)
+    format!("{}.{}{HOST_SUFFIX}", name.name, name.namespace)
 }
 
 pub(crate) fn parse(
@@ -146,6 +150,7 @@ pub(crate) fn parse(
         blocks,
         refusal,
         waypoint: ServiceWaypoint::parse(&object.metadata),
+        annotations: Annotations::of(&object.metadata),
     }
 }
 

@@ -27,11 +27,25 @@ pub(crate) fn parse(object: &Object) -> Option<Route> {
                     .iter_mut()
                     .for_each(to_gateway_duration);
             }
-            let route = routes::http(&kinds::HTTPRoute {
+            // Linkerd's CRD allows backends beside a redirect, which never uses them.
+            for rule in &mut spec.rules {
+                if rule
+                    .filters
+                    .iter()
+                    .any(|filter| filter.request_redirect.is_some())
+                {
+                    rule.backend_refs.clear();
+                }
+            }
+
+            let mut route = routes::http(&kinds::HTTPRoute {
                 metadata: o.metadata.clone(),
                 spec,
                 ..kinds::HTTPRoute::default()
             });
+            if o.spec.rules.is_empty() && route.errors.is_empty() {
+                route.rules = Rules::Http(Vec::new());
+            }
             let backends = o.spec.rules.iter().map(|rule| &rule.backend_refs);
             (route, &o.spec.parent_refs, backends.collect())
         }

@@ -11,6 +11,7 @@ use crate::input::route::{self, Filter, HttpRule, Reachability};
 /// Validates the rules of a Server's route like those of any other route. They need no backends.
 pub fn inbound_rules(rules: &Rules) -> Vec<wire::HttpRule> {
     let parsed = match rules {
+        Rules::Http(rules) if rules.is_empty() => return Vec::new(),
         Rules::Http(rules) => {
             let mut route = kinds::HTTPRoute::default();
             route.spec.rules.clone_from(rules);

@@ -175,7 +175,7 @@ impl Annotations {
             parsed.response_timeout = reader.timeout("timeout.linkerd.io/response");
             parsed.idle_timeout = reader.timeout(IDLE);
         }
-        if kind == Kind::Service {
+        if is_parent {
             parsed.accrual = reader.accrual();
         }
         if parsed.idle_timeout.is_some() {
@@ -192,7 +192,7 @@ impl Annotations {
             reader.report(HTTP, "waypoints do not retry statuses below 400");
         }
         for key in std::mem::take(&mut reader.unread).into_keys() {
-            let lacks_mode = kind == Kind::Service && parsed.accrual.is_none();
+            let lacks_mode = is_parent && parsed.accrual.is_none();
             let reason = match key.starts_with(ACCRUAL) && lacks_mode {
                 true => format!("has no effect without a valid {ACCRUAL}"),
                 false => format!("is not supported on the kind {}", kind.name()),

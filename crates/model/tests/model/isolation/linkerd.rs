@@ -143,3 +143,24 @@ fn what_is_refused_does_not_depend_on_the_order_of_events() {
     }
     assert!(reversed.resources == cluster(&objects).resources);
 }
+
+#[test]
+fn a_servers_route_with_an_empty_list_of_rules_matches_nothing() {
+    let parents = json!([{"group": "policy.linkerd.io", "kind": "Server", "name": "s00"}]);
+    for (spec, rules) in [
+        (json!({"parentRefs": parents, "rules": []}), 0),
+        (json!({"parentRefs": parents}), 1),
+    ] {
+        let mut objects = policies(1, 1);
+        objects.push(object("HTTPRoute", "public", spec));
+        let policy = cluster(&objects)
+            .index
+            .linkerd_inbound(&key(Kind::Pod, "acme/app"), 1000)
+            .expect("a policy");
+        assert_eq!(policy.http_routes[0].reference.name, "public");
+        assert_eq!(
+            model::index::linkerd::inbound_rules(&policy.http_routes[0].rules).len(),
+            rules
+        );
+    }
+}
