@@ -13,6 +13,10 @@ use regex_syntax::hir::{Hir, HirKind, Look};
 
 const MAX_STEPS: usize = 1 << 23;
 
+/// A longer value is first scanned for the expression's literal text, at this many bytes for one step.
+const SHORT_VALUE_BYTES: usize = 32;
+const BYTES_PER_STEP: usize = 8;
+
 /// A result is void, because a search that it depends on was not run.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 #[error("the regular expressions would take more than {MAX_STEPS} steps for this request")]
@@ -48,6 +52,8 @@ pub(super) struct Searcher {
     pub(super) regex: Regex,
     /// What a matching value starts with. It rules out most routes of a large table at no cost.
     prefix: Box<[u8]>,
+    /// The longest text that the rest of a matching value contains.
+    infix: Box<[u8]>,
     /// The size of the rest, with its repetitions written out.
     positions: usize,
 }
@@ -60,6 +66,11 @@ impl Searcher {
         let prefix = anchored_prefix(&parsed);
         Self {
             positions: positions(&parsed) - prefix.len(),
+            infix: literals(&parsed)
+                .skip(usize::from(!prefix.is_empty()))
+                .max_by_key(|text| text.len())
+                .unwrap_or_default()
+                .into(),
             prefix: prefix.into(),
             regex,
         }
@@ -69,20 +80,41 @@ impl Searcher {
         let Some(rest) = value.strip_prefix(&*self.prefix) else {
             return Ok(false);
         };
+        if rest.len() > SHORT_VALUE_BYTES && memchr::memmem::find(rest, &self.infix).is_none() {
+            spend(rest.len() / BYTES_PER_STEP)?;
+            return Ok(false);
+        }
+
         self.charge(rest.len())?;
         Ok(self.regex.is_match(value))
     }
 
     /// Charges a search through this many bytes.
     pub(super) fn charge(&self, bytes: usize) -> Result<(), SearchLimit> {
-        let left = match STEPS.get() {
-            Steps::Unlimited => return Ok(()),
-            Steps::Left(left) => left.checked_sub(self.positions.saturating_mul(bytes + 1)),
-            Steps::Exceeded => None,
-        };
-        STEPS.set(left.map_or(Steps::Exceeded, Steps::Left));
-        left.map(drop).ok_or(SearchLimit)
+        spend(self.positions.saturating_mul(bytes + 1))
     }
+}
+
+fn spend(steps: usize) -> Result<(), SearchLimit> {
+    let left = match STEPS.get() {
+        Steps::Unlimited => return Ok(()),
+        Steps::Left(left) => left.checked_sub(steps),
+        Steps::Exceeded => None,
+    };
+    STEPS.set(left.map_or(Steps::Exceeded, Steps::Left));
+    left.map(drop).ok_or(SearchLimit)
+}
+
+/// The texts that every match contains, apart from those in groups.
+fn literals(expression: &Hir) -> impl Iterator<Item = &[u8]> {
+    let parts = match expression.kind() {
+        HirKind::Concat(parts) => &parts[..],
+        _ => &[],
+    };
+    parts.iter().filter_map(|part| match part.kind() {
+        HirKind::Literal(literal) => Some(&*literal.0),
+        _ => None,
+    })
 }
 
 fn anchored_prefix(expression: &Hir) -> &[u8] {
@@ -140,8 +172,15 @@ mod tests {
     }
 
     #[test]
+    fn routes_whose_text_is_missing_cost_little() {
+        let path = format!("/{}/v2/{}", "a".repeat(8_000), "f".repeat(32));
+        assert_eq!(count_matches(".*/v1/[a-f0-9]{32}", &path, 2_048), Ok(0));
+        assert_eq!(count_matches(".*/v2/[a-f0-9]{32}", &path, 1), Ok(1));
+    }
+
+    #[test]
     fn searches_add_up() {
-        let value = "c".repeat(1_000);
+        let value = "ac".repeat(500);
         assert_eq!(count_matches("[ab]*a[ab]{900}", &value, 9), Ok(0));
         assert_eq!(
             count_matches("[ab]*a[ab]{900}", &value, 10),

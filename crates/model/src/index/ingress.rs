@@ -23,6 +23,7 @@ mod listener_tls;
 mod listeners;
 mod older_sites;
 pub(crate) mod policies;
+mod port_limit;
 mod references;
 mod reports;
 pub(crate) mod rollout;

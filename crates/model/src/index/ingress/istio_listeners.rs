@@ -15,6 +15,7 @@ use super::istio_tls::ResolvedTls;
 use super::kubernetes::listeners::PlacedIngress;
 use super::listeners::{LISTENER_BYTES, ResolvedGateway};
 use super::older_sites::{OlderSites, Site, Source};
+use super::port_limit::PortLimit;
 use crate::index::budget::{self, Charges, Item};
 use crate::index::state::State;
 use crate::input::gateway_api::claims::{Claims, is_compatible};
@@ -145,6 +146,7 @@ pub(crate) struct Planner<'a> {
     pods: &'a [&'a Pod],
     /// What the Gateway API's listeners have. They take precedence.
     reserved: Claims,
+    ports: PortLimit,
     target_ports: HashMap<u16, u16>,
     protocols: HashMap<u16, Kind>,
     /// As in Istio, the first server of a port decides.
@@ -176,6 +178,7 @@ impl<'a> Planner<'a> {
             gateway,
             pods,
             reserved,
+            ports: PortLimit::default(),
             target_ports: HashMap::new(),
             protocols: HashMap::new(),
             grpc_web: HashMap::new(),
@@ -222,11 +225,18 @@ impl<'a> Planner<'a> {
             format!("at {}", self.gateway),
         )
         .used_by(&self.gateway.namespace);
-        if !charges.admit(self.state, item.clone(), bytes) {
+
+        let ports = object.servers.iter().map(|server| server.port);
+        let refusal = match self.ports.admit(self.state, self.gateway, name, ports) {
+            Err(error) => Some(error.to_string()),
+            Ok(()) if charges.admit(self.state, item.clone(), bytes) => None,
+            Ok(()) => Some(budget::exceeded(self.state, &name.namespace)),
+        };
+        if let Some(refusal) = refusal {
             self.hold_all(source, object, item, charges);
             let refused = object.servers.first().map(|server| PlacedServer {
                 index: server.index,
-                errors: vec![budget::exceeded(self.state, &name.namespace)],
+                errors: vec![refusal],
                 ..PlacedServer::default()
             });
             self.plan

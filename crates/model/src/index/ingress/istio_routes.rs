@@ -259,6 +259,7 @@ fn server_routes(state: &State, binding: &Binding<'_>, route: &Route) -> Vec<wir
         state,
         namespace: &binding.gateway.namespace,
         protocol: Some(server.kind),
+        subsets: Default::default(),
     };
 
     let resolver = RouteResolver {

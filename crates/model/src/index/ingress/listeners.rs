@@ -8,6 +8,7 @@ use proto::waypoint as wire;
 use proto::waypoint::listener::Kind as Protocol;
 
 use super::listener_tls::{Frontend, ListenerTls};
+use super::port_limit::PortLimit;
 use super::references::{Referenced, resolve_certificate};
 use crate::index::budget::{self, Charges, Item};
 use crate::index::consent::{Referrer, admits};
@@ -88,6 +89,7 @@ pub(crate) fn resolve_gateway(
         spec,
         charges,
         claims: Claims::default(),
+        ports: PortLimit::default(),
         resolved: ResolvedGateway::default(),
     };
     builder.add_gateway();
@@ -102,6 +104,7 @@ struct Builder<'a> {
     spec: &'a Ingress,
     charges: &'a mut Charges,
     claims: Claims,
+    ports: PortLimit,
     resolved: ResolvedGateway,
 }
 
@@ -267,6 +270,13 @@ impl<'a> Builder<'a> {
                 budget::exceeded(self.state, &owner.name.namespace),
             )
         });
+        let ports = declared.listeners.iter().map(|listener| listener.port);
+        let over_limit = self
+            .ports
+            .admit(self.state, self.gateway.name, owner.name, ports)
+            .err();
+        let over_budget = over_budget
+            .or(over_limit.map(|error| Refusal::new("PortUnavailable", error.to_string())));
 
         self.resolved
             .held_hosts

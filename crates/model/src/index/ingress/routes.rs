@@ -3,7 +3,7 @@
 //! status.
 
 use std::borrow::Cow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::rc::Rc;
 
 use kinds::Kind;
@@ -18,7 +18,7 @@ use crate::index::consent::{admits, permit_authenticated_backend, permit_backend
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{Links, Table, Work};
 use crate::index::routes::admission::{Admission, Place, RouteCopies};
-use crate::index::routes::backends::{backend_host, resolve_at_gateway};
+use crate::index::routes::backends::{SubsetCache, backend_host, resolve_at_gateway};
 use crate::index::routes::destination_rule::client_certificate;
 use crate::index::routes::route::{GatewayApiRoutes, RouteUse, unresolved, with_refused_backends};
 use crate::index::routes::size::is_oversized;
@@ -255,6 +255,7 @@ pub(crate) fn unresolved_at_gateways<'a>(
             state,
             namespace,
             protocol: None,
+            subsets: Default::default(),
         };
         let known = BTreeSet::from_iter(found.iter().map(|(field, _)| field.clone()));
         let errors = unresolved(state, id, route, &resolver).into_iter();
@@ -274,9 +275,11 @@ pub(crate) fn plain_http_warnings<'a>(
     let targets = route
         .targets()
         .filter(|(traffic, _)| *traffic == TrafficKind::Http && !is_oversized(state, id));
+    let mut known = HashMap::new();
     let warnings = targets.filter_map(|(traffic, target)| {
         let mut resolved = clients.iter().flat_map(|client| resolve_at_gateway(state, client, id, &target.reference, (None, traffic)));
-        let to = resolved.find(|to| to.protocol() == wire::Protocol::Tls)?;
+        let find = || resolved.find(|to| to.protocol() == wire::Protocol::Tls);
+        let to = known.entry(&target.reference).or_insert_with(find).as_ref()?;
         let reason = format!(
             "port {} of {} is named for TLS, but gets plain HTTP: rename it, or configure TLS with a BackendTLSPolicy or a DestinationRule",
             to.port, to.hostname
@@ -400,6 +403,7 @@ fn add_route_resources(
             state,
             namespace: &gateway.namespace,
             protocol: Some(protocol),
+            subsets: Default::default(),
         };
 
         let mut message = wire::GatewayRoute {
@@ -520,6 +524,7 @@ pub(crate) struct GatewayResolver<'a> {
     pub(crate) namespace: &'a str,
     /// The protocol of the listener, if the result is for one.
     pub(crate) protocol: Option<Protocol>,
+    pub(crate) subsets: SubsetCache,
 }
 
 impl Resolver for GatewayResolver<'_> {
@@ -536,8 +541,10 @@ impl Resolver for GatewayResolver<'_> {
         permit_backend(self.state, route, reference, self.namespace)?;
 
         // As in Istio, the DestinationRules of the gateway's namespace come first.
-        let mut destination =
-            resolve_at_gateway(self.state, self.namespace, route, reference, traffic)?;
+        let resolve = || resolve_at_gateway(self.state, self.namespace, route, reference, traffic);
+        let mut destination = self
+            .subsets
+            .get_or_resolve(route, reference, traffic, resolve)?;
         if traffic.1 == TrafficKind::Http
             && matches!(
                 destination.protocol(),

@@ -191,7 +191,7 @@ pub(crate) fn add_linkerd_routes(
             });
         }
 
-        add_profiles(&WaypointResolver { state, served }, profiles, &own, port);
+        add_profiles(&WaypointResolver::new(state, served), profiles, &own, port);
     }
     if kind == Kind::EgressNetwork {
         message.other_ports = Some(Box::new(other_egress_ports(state, name)));

@@ -11,7 +11,7 @@ use std::sync::Arc;
 use kinds::Kind;
 use prost::Message as _;
 
-use super::backends::{find_backend, resolve_at_gateway};
+use super::backends::{BackendKey, find_backend, resolve_at_gateway};
 use super::size::route_item;
 use crate::index::budget::{self, Charges, Item, Part, PartKind};
 use crate::index::state::State;
@@ -81,14 +81,6 @@ impl Bytes {
         self.first_copy = self.first_copy.saturating_add(one_copy.min(total));
         self.total = self.total.saturating_add(total);
     }
-}
-
-/// A backend as the proxies that use the DestinationRules of one namespace see it.
-#[derive(PartialEq, Eq, Hash)]
-struct BackendKey {
-    route_namespace: Arc<str>,
-    reference: Reference,
-    traffic: (Option<u16>, TrafficKind),
 }
 
 /// Admits routes at one place.

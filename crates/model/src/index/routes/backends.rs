@@ -2,7 +2,10 @@
 //! Resolves the backend references of routes to destinations.
 
 use std::borrow::Cow;
+use std::cell::RefCell;
+use std::collections::HashMap;
 use std::iter;
+use std::sync::Arc;
 
 use proto::waypoint as wire;
 
@@ -30,7 +33,63 @@ pub(crate) fn backend_host(state: &State, reference: &Reference) -> Option<Host>
 /// Resolves backends for the waypoint of one service.
 pub(crate) struct WaypointResolver<'a> {
     pub(crate) state: &'a State,
-    pub(crate) served: &'a ServedService<'a>,
+    served: &'a ServedService<'a>,
+    subsets: SubsetCache,
+}
+
+/// The resolved subsets of one proxy. Many rules share a subset, whose members are costly to find.
+#[derive(Default)]
+pub(crate) struct SubsetCache(
+    RefCell<HashMap<BackendKey, Result<wire::Destination, ResolveError>>>,
+);
+
+impl SubsetCache {
+    pub(crate) fn get_or_resolve(
+        &self,
+        route: &RouteId,
+        reference: &Reference,
+        traffic: (Option<u16>, TrafficKind),
+        resolve: impl FnOnce() -> Result<wire::Destination, ResolveError>,
+    ) -> Result<wire::Destination, ResolveError> {
+        if !matches!(
+            reference,
+            Reference::Destination {
+                subset: Some(_),
+                ..
+            }
+        ) {
+            return resolve();
+        }
+
+        let key = BackendKey {
+            route_namespace: route.name.namespace.clone(),
+            reference: reference.clone(),
+            traffic,
+        };
+        self.0
+            .borrow_mut()
+            .entry(key)
+            .or_insert_with(resolve)
+            .clone()
+    }
+}
+
+/// A backend as the proxies that use the DestinationRules of one namespace see it.
+#[derive(PartialEq, Eq, Hash)]
+pub(super) struct BackendKey {
+    pub(super) route_namespace: Arc<str>,
+    pub(super) reference: Reference,
+    pub(super) traffic: (Option<u16>, TrafficKind),
+}
+
+impl<'a> WaypointResolver<'a> {
+    pub(crate) fn new(state: &'a State, served: &'a ServedService<'a>) -> Self {
+        Self {
+            state,
+            served,
+            subsets: SubsetCache::default(),
+        }
+    }
 }
 
 impl Resolver for WaypointResolver<'_> {
@@ -52,14 +111,19 @@ impl Resolver for WaypointResolver<'_> {
         reference: &Reference,
         traffic: (Option<u16>, TrafficKind),
     ) -> Result<wire::Destination, ResolveError> {
-        resolve_from(
-            self.state,
-            &route.name.namespace,
-            Some(self.served),
-            route,
-            reference,
-            traffic,
-        )
+        let namespace = &route.name.namespace;
+        let resolve = || {
+            resolve_from(
+                self.state,
+                namespace,
+                Some(self.served),
+                route,
+                reference,
+                traffic,
+            )
+        };
+        self.subsets
+            .get_or_resolve(route, reference, traffic, resolve)
     }
 }
 

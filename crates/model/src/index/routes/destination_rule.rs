@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! DestinationRules: the traffic policy and subsets of a service port, and the condition of a rule.
 
+mod members;
 mod plaintext;
 
 use std::collections::BTreeSet;
@@ -16,7 +17,6 @@ use crate::index::consent::permit_client_certificate;
 use crate::index::derived::Derived;
 use crate::index::engine::{Derivation, Links, Table};
 use crate::index::findings::{Findings, add_finding};
-use crate::index::remote::subsets::{remote_subset, without_topology};
 use crate::index::state::{Change, Component, State};
 use crate::input::istio::destination_rule::{self, DestinationRule};
 use crate::input::istio::endpoint::is_server_name;
@@ -24,8 +24,7 @@ use crate::input::istio::mesh_config::InsecureSkipVerify;
 use crate::input::istio::service_entry::Resolution;
 use crate::input::kubernetes::service::Distribution;
 use crate::input::route::{Host, ResolveError, is_exported, matching_names};
-use crate::object::{Labels, NamespacedName, Problem, selects};
-use crate::output::xds::workload::EndpointSource;
+use crate::object::{NamespacedName, Problem};
 use crate::output::xds::{service, workload};
 use crate::status::{self, Verdict, summarize};
 
@@ -307,7 +306,7 @@ impl<'a> DestinationPort<'a> {
             tls,
             members: Some(wire::Members {
                 name: subset.to_owned(),
-                workloads: self.subset_members(state, labels),
+                workloads: members::of_subset(state, self, labels),
             }),
             ..policy
         };
@@ -543,71 +542,6 @@ impl<'a> DestinationPort<'a> {
             tls.auto_sni = !tls.server_name_from_request;
         }
         Ok(Box::new(policy))
-    }
-
-    /// The UIDs of the host's workloads that have these labels.
-    fn subset_members(self, state: &State, subset: &Labels) -> Vec<String> {
-        let workloads = &state.workloads;
-        let mesh = state.mesh();
-        let service_name = self.service_name(state);
-        let mut uids = service_name
-            .as_ref()
-            .map_or_else(Vec::new, |name| remote_subset(state, name, subset));
-        let matches = |labels: &Labels, network: Option<&str>| {
-            let network = network.unwrap_or(state.network());
-            selects(&without_topology(subset, &mesh.cluster_id, network), labels)
-        };
-
-        let selector =
-            if let Some(service) = service_name.and_then(|name| workloads.services.get(&name)) {
-                &service.selector
-            } else if let Some((name, entry)) = workloads
-                .entries
-                .claimants_in(self.host, self.namespace)
-                .next()
-            {
-                // Inline endpoints match by their own labels.
-                for endpoint in entry
-                    .endpoints
-                    .iter()
-                    .filter(|endpoint| matches(&endpoint.labels, endpoint.network.as_deref()))
-                {
-                    uids.push(workload::endpoint_uid(
-                        mesh,
-                        EndpointSource::ServiceEntry(name),
-                        &endpoint.address,
-                    ));
-                }
-
-                &entry.selector
-            } else {
-                return uids;
-            };
-        if selector.is_empty() {
-            return uids;
-        }
-
-        // Only the labels of pods are read, so a change of their readiness derives no route.
-        for (name, labels) in workloads.pods.labels().selected(self.namespace, selector) {
-            if matches(labels, None) {
-                uids.push(workload::pod_uid(mesh, name));
-            }
-        }
-
-        for (name, entry) in workloads
-            .workload_entries
-            .selected(self.namespace, selector)
-        {
-            if matches(&entry.endpoint.labels, entry.endpoint.network.as_deref()) {
-                uids.push(workload::endpoint_uid(
-                    mesh,
-                    EndpointSource::WorkloadEntry(name),
-                    &entry.endpoint.address,
-                ));
-            }
-        }
-        uids.sort_unstable();
-        uids
     }
 }
 

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The size of one copy of each route, from which its charges to a budget follow.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 use std::sync::Arc;
 
 use prost::Message as _;
@@ -82,14 +82,18 @@ impl Derivation for RouteSize {
 
         let budget = state.settings.consent().namespace_budget;
         let mut bytes = size.own + size.delegated.values().sum::<usize>();
+        let mut measured = HashMap::new();
         for (traffic, target) in route.targets() {
             if bytes > budget {
                 break;
             }
-            bytes += match state.resolve(id, &target.reference, (None, traffic)) {
+            let measure = || match state.resolve(id, &target.reference, (None, traffic)) {
                 Ok(to) => to.traffic_policy.map_or(0, |policy| policy.encoded_len()),
                 Err(error) => error.message.len(),
             };
+            bytes += *measured
+                .entry((traffic, &target.reference))
+                .or_insert_with(measure);
         }
         size.is_oversized = bytes > budget;
         Some(Derived::from_stored(Some(size)))

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! VirtualServices: the ones that apply to a service, the merging of delegates, and their condition.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeSet, HashMap};
 
 use kinds::{Kind, ObjectKey};
 
@@ -169,21 +169,28 @@ impl Component for VirtualServices {
 
     /// Reports the subsets that are used but have no endpoint.
     fn check(&self, state: &State, findings: &mut Findings) {
+        let mut is_empty = HashMap::new();
         for (id, route) in self
             .objects
             .iter()
             .filter(|(_, route)| !route.hosts.is_empty())
         {
             for (traffic, target) in route.targets() {
+                let has_no_members = || {
+                    let backend = Resolver::resolve(state, id, &target.reference, (None, traffic));
+                    let members = backend
+                        .ok()
+                        .and_then(|backend| backend.traffic_policy?.members);
+                    members.is_some_and(|members| members.workloads.is_empty())
+                };
                 if let Reference::Destination {
                     host,
                     subset: Some(subset),
                     ..
                 } = &target.reference
-                    && let Ok(backend) =
-                        Resolver::resolve(state, id, &target.reference, (None, traffic))
-                    && let Some(members) = backend.traffic_policy.and_then(|policy| policy.members)
-                    && members.workloads.is_empty()
+                    && *is_empty
+                        .entry((&id.name.namespace, traffic, &target.reference))
+                        .or_insert_with(has_no_members)
                 {
                     let reason = format!("no pod of {host} has the labels of subset {subset:?}");
                     add_finding(

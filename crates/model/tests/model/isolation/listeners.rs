@@ -616,3 +616,26 @@ fn a_plain_server_does_not_serve_the_routes_of_one_that_redirects() {
         }
     }
 }
+
+#[test]
+fn a_namespace_opens_a_limited_number_of_ports_at_anothers_gateway() {
+    let edge = gateway(
+        json!({"allowedListeners": {"namespaces": {"from": "All"}}, "listeners": [{"name": "web", "port": 80, "protocol": "HTTP"}]}),
+    );
+    for (namespace, ports) in [("acme", 256), ("shop", 320)] {
+        let sets = (0..5).map(|set| {
+            let listeners = (0..64).map(|n| json!({"name": format!("p{n}"), "port": 2000 + 64 * set + n, "protocol": "TCP"}));
+            json!({
+                "apiVersion": "gateway.networking.k8s.io/v1", "kind": "ListenerSet", "metadata": {"name": format!("s{set}"), "namespace": namespace},
+                "spec": {"parentRef": {"name": "edge", "namespace": "shop"}, "listeners": Vec::from_iter(listeners)},
+            })
+        });
+        let cluster = cluster(std::slice::from_ref(&edge), &Vec::from_iter(sets));
+        assert_eq!(
+            cluster.decoded::<wire::Gateway>(ResourceType::Gateway)[0]
+                .listeners
+                .len(),
+            1 + ports
+        );
+    }
+}

@@ -313,6 +313,7 @@ impl<'a> AtGateway<'a> {
             state: self.state,
             namespace: &self.gateway.namespace,
             protocol: Some(Protocol::Http),
+            subsets: Default::default(),
         };
         let resolver = RouteResolver {
             id: self.id,
