@@ -118,6 +118,7 @@ fn service(routes: usize) -> Service {
         policies: Vec::new(),
         token_rules: Vec::new(),
         other_ports: None,
+        any_upgrade: false,
         default_retry: None,
         backends: Vec::new(),
         telemetry: None,

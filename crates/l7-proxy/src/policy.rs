@@ -122,6 +122,12 @@ impl EffectivePolicies {
         })
     }
 
+    pub(crate) fn allows_any_upgrade(&self) -> bool {
+        self.service
+            .as_ref()
+            .is_some_and(|service| service.any_upgrade)
+    }
+
     /// The policies for another service that this waypoint serves.
     pub(crate) fn for_service(self, service: &Arc<route::Service>) -> Self {
         Self {

@@ -355,6 +355,10 @@ impl<'c> RequestContext<'c> {
         }
         let uri = normalize_uri(&head, policies.settings.normalization)?;
         let upgrade = UpgradeRequest::parse(&mut head, &self.downstream.proxy.upgrades)?;
+        let upgrade = match upgrade {
+            None if policies.allows_any_upgrade() => UpgradeRequest::unlisted(&head),
+            listed => listed,
+        };
         self.handshakes = upgrade.as_ref().map(|_| Vec::new());
         if head.version == http::Version::HTTP_2 {
             validate::join_cookies(&mut head.headers);

@@ -286,6 +286,8 @@ pub struct Service {
     ports: HashMap<u16, Port>,
     /// Applies to every port that is not in `ports`.
     other_ports: Option<Box<Port>>,
+    /// Whether a request may upgrade to protocols that the proxy does not list.
+    pub any_upgrade: bool,
     policies: Box<[Policy]>,
     jwt_rules: Box<[JwtRule]>,
     /// The policies and JWT rules of its cross-namespace routes' backends that other waypoints serve.
@@ -372,6 +374,7 @@ impl Service {
             hostname: service.hostname.as_str().into(),
             ports,
             other_ports: other_ports.transpose()?,
+            any_upgrade: service.any_upgrade,
             policies: policies.collect::<Result<_, _>>()?,
             jwt_rules: jwt_rules.collect::<Result<_, _>>()?,
             plugins: PluginList::compile(&service.plugins)?,

@@ -31,7 +31,12 @@ fn name(identity: &str) -> String {
 }
 
 /// Gives a workload Linkerd's settings, with this inbound port.
-fn set_linkerd(env: &TestEnv, uid: &str, inbound_port: u16, change: impl FnOnce(&mut Linkerd)) {
+pub(crate) fn set_linkerd(
+    env: &TestEnv,
+    uid: &str,
+    inbound_port: u16,
+    change: impl FnOnce(&mut Linkerd),
+) {
     let mut workload = mesh::Workload::clone(env.state.read().mesh.workload(uid).unwrap());
     let mut linkerd = Linkerd {
         admin_ports: Vec::new(),

@@ -400,6 +400,7 @@ spec: {{targetRef: {{group: policy.linkerd.io, kind: Server, name: app}}, {limit
         with_override(1000, "client", 1),
     ] {
         let (env, _) = mesh_of(&[&service, &pod, &policy(&limits)]).await;
+        enrol(&env);
         let mut allowed = 0;
         with_timeout(async {
             while env.get(APP, "/").await.status != 429 {
@@ -414,9 +415,64 @@ spec: {{targetRef: {{group: policy.linkerd.io, kind: Server, name: app}}, {limit
             .await;
     }
     let (env, _) = mesh_of(&[&service, &pod, &policy(&with_override(1, "client", 1000))]).await;
+    enrol(&env);
     for _ in 0..20 {
         assert_eq!(env.get(APP, "/").await.status, 200);
     }
+}
+
+/// Makes the pod at 127.0.0.2 count as meshed. It is still reached in plaintext.
+fn enrol(env: &TestEnv) {
+    crate::linkerd::set_linkerd(env, "c//Pod/shop/app-127.0.0.2", 4143, |linkerd| {
+        linkerd.sidecar = false
+    });
+}
+
+/// Everything is open, except what the route `closed` matches.
+const SERVER_ROUTES: &str = "
+{apiVersion: policy.linkerd.io/v1beta3, kind: Server, metadata: {name: app, namespace: shop}, spec: {podSelector: {}, port: http}}
+---
+{apiVersion: policy.linkerd.io/v1beta3, kind: HTTPRoute, metadata: {name: open, namespace: shop}, spec: {parentRefs: [{group: policy.linkerd.io, kind: Server, name: app}]}}
+---
+{apiVersion: policy.linkerd.io/v1alpha1, kind: AuthorizationPolicy, metadata: {name: open, namespace: shop}, spec: {
+  targetRef: {group: policy.linkerd.io, kind: HTTPRoute, name: open}, requiredAuthenticationRefs: []}}
+---
+{apiVersion: policy.linkerd.io/v1beta3, kind: HTTPRoute, metadata: {name: closed, namespace: shop}, spec: {
+  parentRefs: [{group: policy.linkerd.io, kind: Server, name: app}],
+  rules: [{matches: [{headers: [{name: role, value: admin}]}, {queryParams: [{name: op, value: drop}]}, {path: {value: /%7Eroot}}]}]}}
+";
+
+#[tokio::test]
+async fn a_servers_route_is_not_avoided_by_a_second_value_or_an_escape() {
+    let server = Server::start("127.0.0.2", 200).await;
+    let (env, _) = mesh_of(&[&app(""), &server.pod("app"), SERVER_ROUTES]).await;
+    enrol(&env);
+    for (path, role, status) in [
+        ("/", "guest", 200),
+        ("/", "admin", 403),
+        ("/?op=x&op=drop", "guest", 403),
+        ("/%7Eroot", "guest", 403),
+    ] {
+        let mut client = env.try_connect(APP).await.unwrap();
+        let request =
+            format!("GET {path} HTTP/1.1\r\nhost: app\r\nrole: user\r\nrole: {role}\r\n\r\n");
+        client.write_all(request.as_bytes()).await.unwrap();
+
+        let mut start = [0; 12];
+        client.read_exact(&mut start).await.unwrap();
+        assert_eq!(
+            String::from_utf8_lossy(&start),
+            format!("HTTP/1.1 {status}"),
+            "{path} {role}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_pod_outside_the_mesh_has_no_policy() {
+    let server = Server::start("127.0.0.2", 200).await;
+    let (env, _) = mesh_of(&[&app(""), &server.pod("app"), SERVER_ROUTES]).await;
+    assert_eq!(status_of(&env, "GET", "/?op=drop").await, 200);
 }
 
 fn egress_network(namespace: &str, name: &str, policy: &str, networks: &str) -> String {

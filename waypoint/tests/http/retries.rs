@@ -141,6 +141,7 @@ async fn the_timeouts_of_a_virtual_service_start_when_the_request_has_ended() {
             request: overall,
             backend_request: attempt,
             spare_streams: true,
+            until_headers: false,
         });
         let (env, vip) = routed(
             app.await,

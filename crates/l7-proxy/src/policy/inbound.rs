@@ -69,12 +69,15 @@ pub(crate) fn target(xds: &XdsState, endpoint: &ResolvedEndpoint) -> Endpoint {
     }
 }
 
-/// An endpoint's workload, if this proxy enforces its policy. As in Linkerd, a skipped port has none: it is reached in
-/// plaintext, without the waypoint's identity.
+/// An endpoint's workload, if this proxy enforces its policy. As in Linkerd, a skipped port or a pod outside the mesh has
+/// none: it is reached in plaintext, without the waypoint's identity.
 fn checked_workload<'x>(xds: &'x XdsState, to: &Endpoint) -> Option<&'x Arc<Workload>> {
     xds.mesh.workload(&to.workload).filter(|workload| {
         let linkerd = workload.linkerd.as_ref();
-        xds.listeners.is_none() && linkerd.is_none_or(|linkerd| !linkerd.skips(to.port))
+        xds.listeners.is_none()
+            && linkerd.map_or(workload.needs_certificate(), |linkerd| {
+                !linkerd.skips(to.port)
+            })
     })
 }
 

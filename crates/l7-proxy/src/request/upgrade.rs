@@ -85,6 +85,19 @@ impl UpgradeRequest {
         }))
     }
 
+    /// The upgrade to a protocol other than WebSocket. HTTP itself is excluded, since no policy would see its requests.
+    pub(super) fn unlisted(head: &Parts) -> Option<Self> {
+        let protocol = validate::upgrade(head.version, &head.headers)?;
+        let name = protocol.to_str().ok()?.to_ascii_lowercase();
+        let is_excluded = [WEBSOCKET, "h2", "http/", "tls/"]
+            .iter()
+            .any(|excluded| name.contains(excluded));
+        (!is_excluded).then_some(Self {
+            protocol,
+            mechanism: UpgradeMechanism::Upgrade(None),
+        })
+    }
+
     /// Writes the `Connection` and `Upgrade` headers of HTTP/1.1.
     pub(super) fn write_headers(&self, headers: &mut HeaderMap) {
         headers.insert(header::CONNECTION, UPGRADE);
@@ -231,6 +244,27 @@ impl UpgradedStreams {
 #[cfg(test)]
 mod tests {
     use super::*;
+
+    #[test]
+    fn an_unlisted_upgrade_never_leads_to_http() {
+        for (protocol, is_passed) in [
+            ("SPDY/3.1", true),
+            ("tcp", true),
+            ("H2C", false),
+            ("h2c-14", false),
+            ("TLS/1.2", false),
+        ] {
+            let request = Request::builder()
+                .header("connection", "upgrade")
+                .header("upgrade", protocol);
+            let (head, ()) = request.body(()).unwrap().into_parts();
+            assert_eq!(
+                UpgradeRequest::unlisted(&head).is_some(),
+                is_passed,
+                "{protocol}"
+            );
+        }
+    }
 
     #[test]
     fn websocket_accept_matches_the_rfc_example() {

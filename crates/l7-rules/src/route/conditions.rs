@@ -156,6 +156,29 @@ impl Conditions {
             && query.all(|(name, value)| value.matches_query(name, request.query, self.dialect))
             && (self.expression.as_ref()).is_none_or(|expression| expression.matches(request))
     }
+
+    /// As Linkerd matches a Server's route: any one value of a repeated header or parameter is enough. Otherwise a
+    /// caller could avoid a restricted route by adding a second value.
+    pub(super) fn matches_any_value(&self, request: &RouteRequest<'_>) -> bool {
+        let header = |(key, value): &(HeaderKey, ValueMatcher)| match key {
+            HeaderKey::Header(name) if name != header::HOST => request
+                .headers
+                .get_all(name)
+                .iter()
+                .any(|line| value.matches(line.as_bytes())),
+            _ => value.matches_key(key, request),
+        };
+        let parameter = |(name, value): &(Box<str>, ValueMatcher)| {
+            let mut parameters = request.query.unwrap_or_default().split('&');
+            parameters.any(|parameter| value.matches_query(name, Some(parameter), self.dialect))
+        };
+
+        self.method
+            .as_ref()
+            .is_none_or(|method| method == request.method)
+            && self.headers.iter().all(header)
+            && self.query.iter().all(parameter)
+    }
 }
 
 impl HeaderKey {

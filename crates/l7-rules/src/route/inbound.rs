@@ -19,6 +19,7 @@ use super::http_table::path_matcher;
 use super::paths::PathMatcher;
 use crate::pattern::{Lease, limit_searches};
 use crate::rate_limit::PortLimits;
+use crate::validate::path::{Normalization, normalize};
 use crate::validate::split_host;
 
 /// A compiled policy.
@@ -197,7 +198,8 @@ impl Route {
         let matches = route
             .matches
             .iter()
-            .filter_map(|entry| Match::compile(entry, problems));
+            .flat_map(|entry| [Some(entry.clone()), with_normalized_path(entry)])
+            .filter_map(|entry| Match::compile(&entry?, problems));
         Ok(Self {
             matches: matches.collect(),
             hostnames: route
@@ -254,9 +256,20 @@ impl Match {
             _ => (matched.max("/".len()), 0),
         });
         self.conditions
-            .matches(request)
+            .matches_any_value(request)
             .then_some((path, self.specificity))
     }
+}
+
+/// The match for a path such as `/%7Eroot` after the waypoint has normalized the request. `None` if that changes nothing.
+fn with_normalized_path(written: &HttpMatch) -> Option<HttpMatch> {
+    use proto::waypoint::path_match::Kind;
+
+    let mut entry = written.clone();
+    if let Kind::Exact(text) | Kind::Prefix(text) = entry.path.as_mut()?.kind.as_mut()? {
+        *text = normalize(text, Normalization::Base).ok()?.into_owned();
+    }
+    (entry != *written).then_some(entry)
 }
 
 fn policy_set(message: Option<security::Authorization>) -> Result<PolicySet, String> {

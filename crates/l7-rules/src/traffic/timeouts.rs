@@ -15,6 +15,8 @@ pub struct Timeouts {
     pub attempt: Option<Duration>,
     /// As in Envoy: neither runs while the client sends its body, and `attempt` ends with the response's headers.
     pub spare_streams: bool,
+    /// As in a ServiceProfile: both end with the response's headers.
+    pub until_headers: bool,
 }
 
 /// The deadlines of one request.
@@ -44,6 +46,7 @@ impl Timeouts {
             request: parse_timeout("request timeout", wire.request)?,
             attempt: parse_timeout("backend request timeout", wire.backend_request)?,
             spare_streams: wire.spare_streams,
+            until_headers: wire.until_headers,
         })
     }
 
@@ -85,7 +88,9 @@ impl Deadlines {
 
     /// The deadlines that remain once the response's headers have arrived.
     pub fn for_response_body(mut self) -> Self {
-        if self.timeouts.spare_streams {
+        if self.timeouts.until_headers {
+            self.timeouts = Timeouts::default();
+        } else if self.timeouts.spare_streams {
             self.timeouts.attempt = None;
         }
         self
@@ -129,7 +134,7 @@ mod tests {
             Timeouts {
                 request,
                 attempt,
-                spare_streams: false,
+                ..Default::default()
             }
             .start(start)
         };
@@ -170,6 +175,7 @@ mod tests {
                 request: milliseconds(400),
                 attempt: milliseconds(150),
                 spare_streams,
+                until_headers: false,
             };
             let deadline = timeouts.start(start).for_response_body().attempt(start);
             deadline.map(|(_, expiry)| expiry)
@@ -179,13 +185,26 @@ mod tests {
     }
 
     #[test]
+    fn a_timeout_until_the_headers_does_not_limit_the_body() {
+        let start = Instant::now();
+        let deadlines = Timeouts {
+            request: milliseconds(400),
+            until_headers: true,
+            ..Timeouts::default()
+        }
+        .start(start);
+        assert!(deadlines.attempt(start).is_some());
+        assert_eq!(deadlines.for_response_body().attempt(start), None);
+    }
+
+    #[test]
     fn zero_disables_a_timeout_and_negative_is_rejected() {
         let wire = |seconds, nanos| Some(prost_types::Duration { seconds, nanos });
         let compile = |request, backend_request| {
             Timeouts::compile(Some(&proto::waypoint::Timeouts {
                 request,
                 backend_request,
-                spare_streams: false,
+                ..Default::default()
             }))
         };
         assert_eq!(Timeouts::compile(None), Ok(Timeouts::default()));

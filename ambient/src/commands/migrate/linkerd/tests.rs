@@ -245,3 +245,35 @@ fn the_client_header_is_reported_for_each_workload_without_a_waypoint() {
     assert_eq!(output(SHOP, "table").0.matches("l5d-client-id").count(), 1);
     assert!(!output(&enrolled, "table").0.contains("l5d-client-id"));
 }
+
+#[test]
+fn routes_of_a_server_behind_a_headless_service_are_unsupported() {
+    let (verdicts, ..) = migrate("
+{apiVersion: v1, kind: Service, metadata: {name: members}, spec: {clusterIP: None, selector: {app: web}, ports: [{port: 80}]}}
+---
+{apiVersion: policy.linkerd.io/v1beta3, kind: HTTPRoute, metadata: {name: a}, spec: {parentRefs: [{group: policy.linkerd.io, kind: Server, name: web}]}}");
+    assert!(
+        verdicts
+            .iter()
+            .any(|verdict| verdict.starts_with("Unsupported Server")),
+        "{verdicts:?}"
+    );
+}
+
+#[test]
+fn a_route_to_a_backend_that_would_deny_its_waypoint_is_unsupported() {
+    for (namespace, is_unsupported) in [("shop", false), ("front", true)] {
+        let (verdicts, ..) = migrate(&"
+{apiVersion: v1, kind: Service, metadata: {name: site, namespace: NS}, spec: {ports: [{name: http, port: 80}]}}
+---
+{apiVersion: policy.linkerd.io/v1beta3, kind: HTTPRoute, metadata: {name: a, namespace: NS}, spec: {
+  parentRefs: [{group: core, kind: Service, name: site}], rules: [{backendRefs: [{name: web, namespace: shop, port: 80}]}]}}".replace("NS", namespace));
+        assert_eq!(
+            verdicts
+                .iter()
+                .any(|verdict| verdict.starts_with("Unsupported HTTPRoute")),
+            is_unsupported,
+            "{verdicts:?}"
+        );
+    }
+}

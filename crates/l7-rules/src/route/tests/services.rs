@@ -16,6 +16,7 @@ fn service(ports: Vec<(u32, Vec<RouteTable>)>) -> Service {
     let wire = WireService {
         plugins: Vec::new(),
         other_ports: None,
+        any_upgrade: false,
         namespace: "mesh".into(),
         hostname: "echo-v1.mesh.svc.cluster.local".into(),
         ports: ports.into_iter().map(port).collect(),
@@ -82,6 +83,7 @@ fn malformed_or_ambiguous_resources_are_rejected() {
         };
         let mut wire = WireService {
             other_ports: None,
+            any_upgrade: false,
             plugins: Vec::new(),
             namespace: "n".into(),
             hostname: "h".into(),

@@ -5,6 +5,7 @@
 //! policy exists while a pod references it, and is derived in the same batch. A change of authorizations updates the
 //! policies and no pod.
 
+mod blocked_paths;
 pub(crate) mod report;
 pub(crate) mod sidecars;
 
@@ -239,6 +240,7 @@ impl Component for InboundPolicies {
 
     fn check(&self, state: &State, findings: &mut Findings) {
         report::check_linkerd_policies(state, findings);
+        blocked_paths::check(state, findings);
     }
 }
 

@@ -129,16 +129,11 @@ fn host_resources(
 
     let routes = input.routes.iter().chain(input.virtual_services);
     let backends = policies.listed(routes.chain(profiles));
-    let mut message = tables::service_config(
-        input,
-        &WaypointResolver {
-            state,
-            served: input,
-        },
-    );
+    let mut message = tables::service_config(input, &WaypointResolver::new(state, input));
     state.mesh_defaults().add_retry(&mut message);
     if state.linkerd().is_some() {
         add_linkerd_routes(state, parent, input, profiles, &mut message);
+        message.any_upgrade = follows_linkerd(state, input.namespace);
     }
 
     let resources = binding.gateways().map(|waypoint| {

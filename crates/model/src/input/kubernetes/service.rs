@@ -24,6 +24,8 @@ pub(crate) struct Service {
     pub selector: Labels,
     /// Its VIPs. Empty for a headless service.
     pub vips: Vec<IpAddr>,
+    /// A manifest that has no address yet is not headless.
+    pub is_headless: bool,
     /// Its ports, in order.
     pub ports: Vec<ServicePort>,
     /// Which address families it has.
@@ -165,6 +167,7 @@ pub(crate) fn parse(service: &core::Service) -> Option<Parsed<Service>> {
         created: created(&service.metadata),
         selector: spec.selector.clone().unwrap_or_default(),
         vips: vips(&spec, &mut problems),
+        is_headless: spec.cluster_ip.as_deref() == Some("None"),
         ports: ports(&spec, &mut problems),
         ip_families: families(&spec),
         distribution,

@@ -393,6 +393,7 @@ impl Profile {
             }],
             timeouts: route.timeout.map(|timeout| wire::Timeouts {
                 request: Some(proto_duration(timeout)),
+                until_headers: true,
                 ..wire::Timeouts::default()
             }),
             retry: route.is_retryable.then(|| route.retry(self.budget)),

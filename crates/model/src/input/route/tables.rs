@@ -4,7 +4,7 @@
 mod other_names;
 mod virtual_services;
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, HashMap};
 
 use proto::waypoint as wire;
 use proto::waypoint::gateway_route::Route as WireRoute;
@@ -205,6 +205,7 @@ pub(crate) fn service_config(
         backends: Vec::new(),
         plugins: Vec::new(),
         other_ports: None,
+        any_upgrade: false,
     }
 }
 
@@ -361,9 +362,18 @@ pub(crate) fn unresolved(
     route: &Route,
     resolver: &impl Resolver,
 ) -> Vec<(String, ResolveError)> {
+    // Many rules share a backend, which is costly to resolve.
+    let mut errors = HashMap::new();
     let targets = route.targets().filter_map(|(traffic, target)| {
-        let resolved = resolver.resolve(id, &target.reference, (None, traffic));
-        let error = resolved.err()?;
+        let resolve = || {
+            resolver
+                .resolve(id, &target.reference, (None, traffic))
+                .err()
+        };
+        let error = errors
+            .entry((traffic, &target.reference))
+            .or_insert_with(resolve)
+            .clone()?;
         Some((target.field.clone(), error))
     });
     let extensions = route.extensions().map(|(field, name)| {

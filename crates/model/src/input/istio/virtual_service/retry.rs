@@ -37,6 +37,7 @@ pub(super) fn timeouts(
             .filter(|per_try| request.is_none_or(|request| *per_try <= request))
             .map(values::proto_duration),
         spare_streams: true,
+        until_headers: false,
     })
 }
 

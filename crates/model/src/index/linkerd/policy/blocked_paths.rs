@@ -1,0 +1,181 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Reports the paths on which a pod denies even authorized callers, because its own waypoint is not on them.
+
+use std::collections::{BTreeMap, BTreeSet};
+
+use kinds::{Kind, ObjectKey};
+use linkerd_policy::{Authentication, IdentityMatch, Source};
+
+use super::policy_resources;
+use crate::index::findings::{Findings, add_finding};
+use crate::index::linkerd::endpoints::waypoint_of;
+use crate::index::linkerd::routes::profiles_for;
+use crate::index::linkerd::workload::is_enrolled;
+use crate::index::routes::siblings::routes_for;
+use crate::index::state::State;
+use crate::index::workloads::binding::bind_workload;
+use crate::index::workloads::hosts::service_of_host;
+use crate::index::workloads::pod::services_of_pod;
+use crate::input::route::{ParentKey, Reference};
+use crate::input::waypoint::WaypointChoice;
+use crate::object::{NamespacedName, Problem};
+use crate::output::xds::linkerd_policy::PortPolicy;
+
+/// The policies of the meshed pods behind each Service, with the Service's port that they cover.
+type Protected<'s> = BTreeMap<&'s NamespacedName, BTreeSet<(u32, &'s NamespacedName)>>;
+
+pub(super) fn check(state: &State, findings: &mut Findings) {
+    let store = &state.linkerd.policies;
+    let mut protected = Protected::new();
+    let mut found = BTreeSet::new();
+    for (name, _) in store.pods.iter() {
+        let references = store.references.keys_of(name);
+        let Some(pod) = state
+            .workloads
+            .pods
+            .get(name)
+            .filter(|_| !references.is_empty())
+        else {
+            continue;
+        };
+        if pod.sidecar().is_none()
+            && !is_enrolled(state, state.workloads.namespaces.get(&name.namespace), pod)
+        {
+            continue;
+        }
+
+        let own_waypoint = bind_workload(state, &WaypointChoice::parse(&pod.labels), name);
+        for backed in services_of_pod(state, name, pod) {
+            let is_direct = backed.service.is_headless && own_waypoint.gateways().next().is_none();
+            for port in &backed.ports {
+                let target = u16::try_from(port.target_port).unwrap_or_default();
+                let mut policies = references
+                    .iter()
+                    .filter_map(|key| store.shared.get_key_value(key));
+                let Some((key, policy)) =
+                    policies.find(|(_, policy)| policy.ports.contains(target))
+                else {
+                    continue;
+                };
+
+                protected
+                    .entry(backed.name)
+                    .or_default()
+                    .insert((port.service_port, key));
+                if is_direct {
+                    found.extend(headless_finding(backed.name, policy));
+                }
+            }
+        }
+    }
+
+    if !protected.is_empty() {
+        check_backends(state, &protected, &mut found);
+    }
+    for (object, problem) in found {
+        add_finding(findings, object, problem);
+    }
+}
+
+fn headless_finding(service: &NamespacedName, policy: &PortPolicy) -> Option<(ObjectKey, Problem)> {
+    let (Source::Server(server), true) = (&policy.source, policy.has_routes) else {
+        return None;
+    };
+    let reason = format!(
+        "has routes, but the callers of the headless Service {} use no waypoint, so ambient pods deny them; \
+         keep the pods' sidecars until these callers have moved and the pods have a waypoint for workloads",
+        service.name
+    );
+    Some((
+        ObjectKey::namespaced(Kind::LinkerdServer, &*service.namespace, server),
+        Problem::new("spec.port", reason),
+    ))
+}
+
+/// Finds the routes and ServiceProfiles whose waypoint is not admitted by a backend.
+fn check_backends(
+    state: &State,
+    protected: &Protected<'_>,
+    found: &mut BTreeSet<(ObjectKey, Problem)>,
+) {
+    let mut admitted = BTreeMap::new();
+    for (name, service) in state.workloads.services.objects().iter() {
+        let Some(waypoint) = waypoint_of(state, name, service) else {
+            continue;
+        };
+        let parent = ParentKey::Service(name.clone());
+        for attached in routes_for(state, &parent)
+            .into_iter()
+            .chain(profiles_for(state, &parent))
+        {
+            for (_, target) in attached.route.targets() {
+                let Some((backend, port)) = backend_service(state, &target.reference) else {
+                    continue;
+                };
+                let is_admitted = protected
+                    .get(&backend)
+                    .into_iter()
+                    .flatten()
+                    .filter(|(covered, _)| port.is_none_or(|port| u32::from(port) == *covered))
+                    .all(|(_, policy)| {
+                        *admitted
+                            .entry((*policy, waypoint.clone()))
+                            .or_insert_with(|| admits(state, policy, &waypoint) != Some(false))
+                    });
+
+                if !is_admitted {
+                    let reason = format!(
+                        "the pods of Service {backend} deny the waypoint {waypoint}; give that Service the same waypoint, or Service {name} none"
+                    );
+                    found.insert((
+                        attached.id.name.key(attached.id.kind),
+                        Problem::new(&target.field, reason),
+                    ));
+                }
+            }
+        }
+    }
+}
+
+fn backend_service(state: &State, reference: &Reference) -> Option<(NamespacedName, Option<u16>)> {
+    match reference {
+        Reference::Service { name, port } => Some((name.clone(), Some(*port))),
+        Reference::Host { host, port } => Some((service_of_host(state, host)?, Some(*port))),
+        Reference::Destination { host, port, .. } => Some((service_of_host(state, host)?, *port)),
+        Reference::EgressNetwork { .. } | Reference::Invalid(_) => None,
+    }
+}
+
+/// Whether a shared policy admits a waypoint, as its own or by an authorization.
+fn admits(state: &State, key: &NamespacedName, waypoint: &NamespacedName) -> Option<bool> {
+    let policy = state.linkerd.policies.shared.get(key)?;
+    if policy.waypoints.contains(waypoint) {
+        return Some(true);
+    }
+
+    // A waypoint without pods will run as the account of its name.
+    let account = state
+        .workloads
+        .pods
+        .gateway_accounts(waypoint)
+        .into_iter()
+        .next();
+    let (namespace, account) = account.unwrap_or((&waypoint.namespace, &waypoint.name));
+    let identity = state.linkerd()?.identity(namespace, account);
+    let matches = |allowed: &IdentityMatch| match allowed {
+        IdentityMatch::Exact(name) => *name == identity,
+        IdentityMatch::Suffix(labels) => {
+            labels.is_empty() || identity.ends_with(&format!(".{}", labels.join(".")))
+        }
+    };
+
+    let inbound = policy_resources(state, &key.namespace)?.policy(&policy.source);
+    let is_authorized = inbound
+        .authorizations
+        .iter()
+        .any(|one| match &one.authentication {
+            Authentication::Unauthenticated | Authentication::Tls => true,
+            Authentication::Identities(identities) => identities.iter().any(matches),
+        });
+    Some(is_authorized && !policy.has_routes)
+}
