@@ -18,6 +18,7 @@ use serde_json::Value;
 use crate::diagnostic::{Diagnostic, Severity};
 use crate::object::{Object, with_type};
 use crate::parse::{self, Format, MAX_DIRECTORY_DEPTH, MAX_FILE_BYTES, ParsedItem, known};
+use crate::restriction::is_restriction;
 use crate::tree::{self, Node, Step, decode, decode_with_ignored, field_path};
 
 /// One object as it was written.
@@ -134,6 +135,26 @@ fn normalize_scalars<T: DeserializeOwned + Serialize>(raw: &mut Value, node: &No
     }
     if let Ok(typed) = decode::<T>(node) {
         normalize(raw, &serde_json::to_value(typed).unwrap_or_default());
+    }
+}
+
+fn restore_nulls(raw: &mut Value, node: &Node<'_>, is_kept: &dyn Fn(&str) -> bool) {
+    match (raw, &node.value) {
+        (Value::Object(fields), tree::Value::Mapping(entries)) => {
+            for (key, child) in entries {
+                if let Some(field) = fields.get_mut(&**key) {
+                    restore_nulls(field, child, is_kept);
+                } else if child.is_null() && is_kept(key) {
+                    fields.insert(key.to_string(), Value::Null);
+                }
+            }
+        }
+        (Value::Array(items), tree::Value::Sequence(children)) => {
+            for (item, child) in items.iter_mut().zip(children) {
+                restore_nulls(item, child, is_kept);
+            }
+        }
+        _ => {}
     }
 }
 
@@ -266,7 +287,11 @@ impl Documents {
         let mut value = fields.into();
         match (known::classify(version, kind), kind) {
             (known::KindSupport::Supported(kind), _) => {
-                with_type!(kind, T => normalize_scalars::<T>(&mut value, node))
+                with_type!(kind, T => normalize_scalars::<T>(&mut value, node));
+
+                // Decoding drops nulls, but a source reports those that would widen access.
+                let is_mistaken = !parse::defects::empty_values(kind, node).is_empty();
+                restore_nulls(&mut value, node, &|key| is_mistaken || is_restriction(key));
             }
             (_, "StatefulSet") => normalize_scalars::<StatefulSet>(&mut value, node),
             (_, "DaemonSet") => normalize_scalars::<DaemonSet>(&mut value, node),
@@ -314,6 +339,13 @@ mod tests {
 
     const A: &str = "apiVersion: v1\nkind: Namespace\nmetadata:\n  name: a\n";
     const B: &str = r#"{"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "b"}}"#;
+
+    #[test]
+    fn a_null_that_would_widen_access_stays_a_defect() {
+        let text = "{apiVersion: security.istio.io/v1, kind: AuthorizationPolicy, metadata: {name: a}, spec: {action: null, rules: [{}]}}";
+        let (object, _) = Documents::parse("a.yaml", text.as_bytes()).objects[0].object();
+        assert_eq!(object.unwrap().defects()[0].field, "spec.action");
+    }
 
     #[test]
     fn a_broken_document_is_reported_with_its_line_and_the_others_are_read() {

@@ -43,7 +43,7 @@ pub(super) fn unknown_keys(kind: Kind, ignored: Vec<IgnoredField>) -> impl Itera
 }
 
 /// The [`null_fields`] that have no value.
-pub(super) fn empty_values(kind: Kind, object: &Node<'_>) -> Vec<Defect> {
+pub(crate) fn empty_values(kind: Kind, object: &Node<'_>) -> Vec<Defect> {
     let mut defects = Vec::new();
     let Some(spec) = object.field("spec") else {
         return defects;

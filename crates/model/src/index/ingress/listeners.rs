@@ -240,6 +240,18 @@ impl<'a> Builder<'a> {
     /// Adds the listeners of one object, and returns the conditions of each.
     fn add_listeners(&mut self, declared: &Declared<'a>) -> Vec<Vec<Condition>> {
         let owner = declared.owner;
+        let ports = declared.listeners.iter().map(|listener| listener.port);
+        let ports = ports.chain(declared.held_hosts.iter().map(|held| held.port));
+        if let Err(error) = self
+            .ports
+            .admit(self.state, self.gateway.name, owner.name, ports)
+        {
+            return self.refuse_ports(
+                declared,
+                &Refusal::new("PortUnavailable", error.to_string()),
+            );
+        }
+
         let conflicts = self.claims.add(declared.listeners, declared.held_hosts);
         let mut candidates = Vec::new();
         for (listener, conflict) in declared.listeners.iter().zip(conflicts) {
@@ -270,13 +282,6 @@ impl<'a> Builder<'a> {
                 budget::exceeded(self.state, &owner.name.namespace),
             )
         });
-        let ports = declared.listeners.iter().map(|listener| listener.port);
-        let over_limit = self
-            .ports
-            .admit(self.state, self.gateway.name, owner.name, ports)
-            .err();
-        let over_budget = over_budget
-            .or(over_limit.map(|error| Refusal::new("PortUnavailable", error.to_string())));
 
         self.resolved
             .held_hosts
@@ -285,6 +290,35 @@ impl<'a> Builder<'a> {
         candidates
             .map(|candidate| self.add_listener(owner, candidate, over_budget.as_ref()))
             .collect()
+    }
+
+    /// Refuses an object with too many ports. It keeps its hostnames, but no port, which would block other namespaces.
+    fn refuse_ports(&mut self, declared: &Declared<'a>, refusal: &Refusal) -> Vec<Vec<Condition>> {
+        let listeners = declared.listeners.iter();
+        let hosts = listeners.clone().map(|listener| HeldHost {
+            port: listener.port,
+            hostname: listener.hostname.clone(),
+        });
+        let mut hosts: Vec<_> = hosts.chain(declared.held_hosts.iter().cloned()).collect();
+        hosts.retain(|held| !held.hostname.is_empty());
+        self.claims.add(&[], &hosts);
+
+        let earlier = std::mem::take(&mut self.resolved.held_hosts);
+        let refuse = |listener| {
+            self.add_listener(
+                declared.owner,
+                Candidate {
+                    listener,
+                    conflict: None,
+                    tls: None,
+                },
+                Some(refusal),
+            )
+        };
+        let conditions = listeners.map(refuse).collect();
+        self.resolved.held_hosts = earlier;
+        self.resolved.held_hosts.extend(hosts);
+        conditions
     }
 
     fn resolve_tls(&mut self, owner: Owner<'_>, listener: &Listener) -> Option<ListenerTls<'a>> {
