@@ -114,6 +114,8 @@ kubectl -n store rollout status --timeout 300s deployment echo
 check_requests x-request-id
 guide 5 forth
 ! injected_by '' || fail "a new pod gets a sidecar after the last step"
+kubectl -n store run trial --image app --dry-run=server -o json | jq -e '.metadata.labels["istio.io/dataplane-mode"] == "ambient"' ||
+  fail "a new pod is not enrolled after the last step"
 
 exec 9>&-
 wait "${clients[@]}" || true

@@ -8,7 +8,7 @@ use serde_json::Value;
 
 use crate::pod::{annotation, containers, text};
 
-const MODE_LABEL: &str = "istio.io/dataplane-mode";
+pub(crate) const MODE_LABEL: &str = "istio.io/dataplane-mode";
 
 /// Why an object gets no sidecar.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -86,7 +86,7 @@ impl Injector {
                 return Ok(Some(Skip::UnsupportedKind));
             }
             pod::check_spec(object)?;
-            let mode = decision::dataplane_mode(object, namespace);
+            let mode = decision::dataplane_mode(object, namespace).to_owned();
             let skip = match decision::requested(object, namespace) {
                 _ if mode == "ambient" && !decision::has_sidecar(object) => Some(Skip::Ambient),
                 Err(skip) => Some(skip),
@@ -96,6 +96,11 @@ impl Injector {
             self.annotate_opaque_ports(object, namespace);
             if skip == Some(Skip::Ambient) && decision::requested(object, namespace).is_ok() {
                 self.annotate_skipped(object, namespace);
+
+                // During a rollout, the node's agent may not enrol by the annotation yet.
+                if mode != "ambient" {
+                    object["metadata"]["labels"][decision::MODE_LABEL] = "ambient".into();
+                }
             }
             if skip.is_none() {
                 let owner =

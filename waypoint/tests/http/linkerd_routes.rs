@@ -439,7 +439,8 @@ const SERVER_ROUTES: &str = "
 ---
 {apiVersion: policy.linkerd.io/v1beta3, kind: HTTPRoute, metadata: {name: closed, namespace: shop}, spec: {
   parentRefs: [{group: policy.linkerd.io, kind: Server, name: app}],
-  rules: [{matches: [{headers: [{name: role, value: admin}]}, {queryParams: [{name: op, value: drop}]}, {path: {value: /%7Eroot}}]}]}}
+  rules: [{matches: [{headers: [{name: role, value: admin}]}, {queryParams: [{name: op, value: drop}]}, {path: {value: /%7Eroot}},
+    {path: {type: RegularExpression, value: /%7Ere/.*}}]}]}}
 ";
 
 #[tokio::test]
@@ -452,6 +453,7 @@ async fn a_servers_route_is_not_avoided_by_a_second_value_or_an_escape() {
         ("/", "admin", 403),
         ("/?op=x&op=drop", "guest", 403),
         ("/%7Eroot", "guest", 403),
+        ("/%7Ere/x", "guest", 403),
     ] {
         let mut client = env.try_connect(APP).await.unwrap();
         let request =

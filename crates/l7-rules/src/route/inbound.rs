@@ -19,7 +19,7 @@ use super::http_table::path_matcher;
 use super::paths::PathMatcher;
 use crate::pattern::{Lease, limit_searches};
 use crate::rate_limit::PortLimits;
-use crate::validate::path::{Normalization, normalize};
+use crate::validate::path::{Normalization, decode, is_unreserved, normalize};
 use crate::validate::split_host;
 
 /// A compiled policy.
@@ -266,8 +266,12 @@ fn with_normalized_path(written: &HttpMatch) -> Option<HttpMatch> {
     use proto::waypoint::path_match::Kind;
 
     let mut entry = written.clone();
-    if let Kind::Exact(text) | Kind::Prefix(text) = entry.path.as_mut()?.kind.as_mut()? {
-        *text = normalize(text, Normalization::Base).ok()?.into_owned();
+    match entry.path.as_mut()?.kind.as_mut()? {
+        Kind::Exact(text) | Kind::Prefix(text) | Kind::Start(text) => {
+            *text = normalize(text, Normalization::Base).ok()?.into_owned()
+        }
+        // A decoded dot would match any character.
+        Kind::Regex(text) => *text = decode(text, |byte| byte != b'.' && is_unreserved(byte)),
     }
     (entry != *written).then_some(entry)
 }

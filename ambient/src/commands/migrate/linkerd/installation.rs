@@ -55,6 +55,26 @@ impl<'d> Installed<'d> {
                 .filter_map(verdicts::multi_cluster),
         );
 
+        // Linkerd has admitted these, and sidecars would refuse their traffic under Culvert.
+        for document in &self.documents.objects {
+            let is_policy = document.group() == kinds::linkerd::POLICY_GROUP
+                || document.kind().ends_with("Route");
+            if is_policy
+                && verdicts::is_read_by_linkerd(document)
+                && let (Some(object), _) = document.object()
+            {
+                let problems = model::linkerd_admission_problems(&object, &self.settings);
+                findings.extend(problems.iter().map(|problem| {
+                    Finding::new(
+                        Verdict::Unsupported,
+                        document,
+                        &problem.field,
+                        &problem.reason,
+                    )
+                }));
+            }
+        }
+
         if self.values.text("identity.serviceAccountTokenProjection") == "false" {
             let message = "running sidecars cannot renew their certificates at Culvert; set identity.serviceAccountTokenProjection=true and replace their pods first";
             findings.extend(self.on_values(Verdict::Unsupported, message));
@@ -120,9 +140,30 @@ impl<'d> Installed<'d> {
         if self.values.release() == Some(Release::V2_14_10) {
             notes.push("a sidecar of this release replaces Host when it calls a Service with a waypoint; move the callers of virtual hosts first".to_owned());
         }
+
+        let [inbound, outbound] = [
+            "proxyInit.ignoreInboundPorts",
+            "proxyInit.ignoreOutboundPorts",
+        ]
+        .map(|key| kinds::linkerd::PortSet::parse(&self.values.text(key), &|_| None).0);
+        let encrypted = inbound
+            .ranges()
+            .iter()
+            .cloned()
+            .flatten()
+            .find(|port| !outbound.contains(*port));
+        let loses_tls = encrypted.and_then(|port| {
+            let message = format!(
+                "proxyInit.ignoreInboundPorts has ports such as {port} that sidecars still call over mutual TLS; a moved pod gets plaintext there, \
+                 without a policy, unless its own config.linkerd.io/skip-inbound-ports leaves them out"
+            );
+            self.on_values(Verdict::Unsupported, &message)
+        });
+
         notes
             .iter()
             .filter_map(|note| self.on_values(Verdict::Works, note))
+            .chain(loses_tls)
             .collect()
     }
 

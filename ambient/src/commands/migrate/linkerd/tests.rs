@@ -224,6 +224,10 @@ fn a_takeover_is_stopped_by_what_would_break_sidecars() {
         (egress("linkerd, istio-system"), 0),
         (egress("linkerd"), 1),
         (mirror.to_owned(), 1),
+        (
+            "{apiVersion: policy.linkerd.io/v1beta3, kind: HTTPRoute, metadata: {name: a, namespace: shop}, spec: {rules: [{matches: [{path: {value: /g%2Fp}}]}]}}".to_owned(),
+            1,
+        ),
     ] {
         let documents = Documents::parse("shop.yaml", manifest.as_bytes());
         let installed = Installed::find(&documents, "linkerd").unwrap();

@@ -252,7 +252,7 @@ fn is_part_of_linkerd(document: &Document, linkerd_namespace: &str) -> bool {
     is_named || document.namespace() == linkerd_namespace || labels.contains_key(EXTENSION_LABEL)
 }
 
-fn is_read_by_linkerd(document: &Document) -> bool {
+pub(super) fn is_read_by_linkerd(document: &Document) -> bool {
     let pointer = linkerd_inject::template_pointer(&document.value).unwrap_or_default();
     let template = document.value.pointer(pointer);
     let template: Object = template.map(parse_leniently).unwrap_or_default();

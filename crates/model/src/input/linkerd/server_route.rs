@@ -23,6 +23,30 @@ pub fn inbound_rules(rules: &Rules) -> Vec<wire::HttpRule> {
             grpc::parse(&route)
         }
     };
+
+    // Without its match, a restricted request would take a more open route. Sidecars rank this expression highest.
+    if let Some(error) = parsed
+        .errors
+        .iter()
+        .find(|error| error.field.contains(".matches["))
+    {
+        let path = wire::PathMatch {
+            kind: Some(wire::path_match::Kind::Regex(".*".to_owned())),
+        };
+        let matches = match rules {
+            Rules::Http(_) => vec![wire::HttpMatch {
+                path: Some(path),
+                ..wire::HttpMatch::default()
+            }],
+            Rules::Grpc(_) => Vec::new(),
+        };
+        return vec![wire::HttpRule {
+            matches,
+            invalid: format!("{}: {}", error.field, error.message),
+            ..wire::HttpRule::default()
+        }];
+    }
+
     let route::Rules::Http(rules) = parsed.rules else {
         return Vec::new();
     };

@@ -1,12 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Reports the paths on which a pod denies even authorized callers, because its own waypoint is not on them.
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use kinds::{Kind, ObjectKey};
 use linkerd_policy::{Authentication, IdentityMatch, Source};
 
-use super::policy_resources;
+use super::{pod_policies, policy_resources};
 use crate::index::findings::{Findings, add_finding};
 use crate::index::linkerd::endpoints::waypoint_of;
 use crate::index::linkerd::routes::profiles_for;
@@ -22,20 +22,14 @@ use crate::object::{NamespacedName, Problem};
 use crate::output::xds::linkerd_policy::PortPolicy;
 
 /// The policies of the meshed pods behind each Service, with the Service's port that they cover.
-type Protected<'s> = BTreeMap<&'s NamespacedName, BTreeSet<(u32, &'s NamespacedName)>>;
+type Protected<'s> = BTreeMap<&'s NamespacedName, BTreeMap<(u32, String), PortPolicy>>;
 
 pub(super) fn check(state: &State, findings: &mut Findings) {
-    let store = &state.linkerd.policies;
     let mut protected = Protected::new();
     let mut found = BTreeSet::new();
-    for (name, _) in store.pods.iter() {
-        let references = store.references.keys_of(name);
-        let Some(pod) = state
-            .workloads
-            .pods
-            .get(name)
-            .filter(|_| !references.is_empty())
-        else {
+    let mut seen = HashSet::new();
+    for (name, workload) in state.linkerd.policies.pods.iter() {
+        let Some(pod) = state.workloads.pods.get(name) else {
             continue;
         };
         if pod.sidecar().is_none()
@@ -44,16 +38,21 @@ pub(super) fn check(state: &State, findings: &mut Findings) {
             continue;
         }
 
+        // One replica stands for all. The pod of a template references no shared policies, so they are derived here.
+        if !seen.insert((&name.namespace, workload)) {
+            continue;
+        }
+        let policies = pod_policies(state, name, pod).policies;
+        if policies.is_empty() {
+            continue;
+        }
+
         let own_waypoint = bind_workload(state, &WaypointChoice::parse(&pod.labels), name);
         for backed in services_of_pod(state, name, pod) {
             let is_direct = backed.service.is_headless && own_waypoint.gateways().next().is_none();
             for port in &backed.ports {
                 let target = u16::try_from(port.target_port).unwrap_or_default();
-                let mut policies = references
-                    .iter()
-                    .filter_map(|key| store.shared.get_key_value(key));
-                let Some((key, policy)) =
-                    policies.find(|(_, policy)| policy.ports.contains(target))
+                let Some(policy) = policies.iter().find(|policy| policy.ports.contains(target))
                 else {
                     continue;
                 };
@@ -61,7 +60,7 @@ pub(super) fn check(state: &State, findings: &mut Findings) {
                 protected
                     .entry(backed.name)
                     .or_default()
-                    .insert((port.service_port, key));
+                    .insert((port.service_port, policy.name()), policy.clone());
                 if is_direct {
                     found.extend(headless_finding(backed.name, policy));
                 }
@@ -112,16 +111,16 @@ fn check_backends(
                 let Some((backend, port)) = backend_service(state, &target.reference) else {
                     continue;
                 };
-                let is_admitted = protected
-                    .get(&backend)
-                    .into_iter()
-                    .flatten()
-                    .filter(|(covered, _)| port.is_none_or(|port| u32::from(port) == *covered))
-                    .all(|(_, policy)| {
-                        *admitted
-                            .entry((*policy, waypoint.clone()))
-                            .or_insert_with(|| admits(state, policy, &waypoint) != Some(false))
-                    });
+                let policies = protected.get(&backend).into_iter().flatten();
+                let mut covering = policies.filter(|((covered, _), _)| {
+                    port.is_none_or(|port| u32::from(port) == *covered)
+                });
+                let is_admitted = covering.all(|((_, name), policy)| {
+                    let known = admitted.entry((backend.namespace.clone(), name, waypoint.clone()));
+                    *known.or_insert_with(|| {
+                        admits(state, &backend.namespace, policy, &waypoint) != Some(false)
+                    })
+                });
 
                 if !is_admitted {
                     let reason = format!(
@@ -146,9 +145,13 @@ fn backend_service(state: &State, reference: &Reference) -> Option<(NamespacedNa
     }
 }
 
-/// Whether a shared policy admits a waypoint, as its own or by an authorization.
-fn admits(state: &State, key: &NamespacedName, waypoint: &NamespacedName) -> Option<bool> {
-    let policy = state.linkerd.policies.shared.get(key)?;
+/// Whether a policy of the namespace `owner` admits a waypoint, as its own or by an authorization.
+fn admits(
+    state: &State,
+    owner: &str,
+    policy: &PortPolicy,
+    waypoint: &NamespacedName,
+) -> Option<bool> {
     if policy.waypoints.contains(waypoint) {
         return Some(true);
     }
@@ -169,7 +172,7 @@ fn admits(state: &State, key: &NamespacedName, waypoint: &NamespacedName) -> Opt
         }
     };
 
-    let inbound = policy_resources(state, &key.namespace)?.policy(&policy.source);
+    let inbound = policy_resources(state, owner)?.policy(&policy.source);
     let is_authorized = inbound
         .authorizations
         .iter()

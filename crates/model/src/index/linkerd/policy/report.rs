@@ -7,7 +7,7 @@ use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kinds::{Kind, ObjectKey};
 use linkerd_policy::{NamespacePolicies, Resource, ServerRoute, Source};
 
-use super::policy_resources;
+use super::{pod_policies, policy_resources};
 use crate::index::findings::Findings;
 use crate::index::state::State;
 use crate::index::workloads::binding::bind_service;
@@ -174,12 +174,30 @@ fn servers_without_ports(state: &State) -> BTreeSet<(ObjectKey, Problem)> {
     found.collect()
 }
 
-/// Whether a pod of the Server has no waypoint. Without pods, as in a folder of manifests, whether no Service of
-/// the namespace has one.
+/// Whether a pod of the Server has no waypoint. Without pods, as in a folder of manifests, whether a template has none, or
+/// else whether no Service of the namespace has one.
 pub(crate) fn lacks_waypoint(state: &State, namespace: &str, server: &str) -> bool {
     let mut shared = policies_of_server(state, namespace, server).peekable();
     if shared.peek().is_some() {
         return shared.any(|(_, policy)| policy.waypoints.is_empty());
+    }
+
+    let templates = state
+        .linkerd
+        .policies
+        .pods
+        .in_namespace(namespace)
+        .filter_map(|(name, _)| {
+            let pod = state
+                .workloads
+                .pods
+                .get(name)
+                .filter(|pod| pod.addresses.is_empty())?;
+            let mut policies = pod_policies(state, name, pod).policies.into_iter();
+            policies.find(|policy| matches!(&policy.source, Source::Server(name) if name == server))
+        });
+    if let Some(lacks) = templates.map(|policy| policy.waypoints.is_empty()).max() {
+        return lacks;
     }
 
     let mut services = state.workloads.services.objects().in_namespace(namespace);
