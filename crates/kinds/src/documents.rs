@@ -18,7 +18,6 @@ use serde_json::Value;
 use crate::diagnostic::{Diagnostic, Severity};
 use crate::object::{Object, with_type};
 use crate::parse::{self, Format, MAX_DIRECTORY_DEPTH, MAX_FILE_BYTES, ParsedItem, known};
-use crate::restriction::is_restriction;
 use crate::tree::{self, Node, Step, decode, decode_with_ignored, field_path};
 
 /// One object as it was written.
@@ -138,20 +137,34 @@ fn normalize_scalars<T: DeserializeOwned + Serialize>(raw: &mut Value, node: &No
     }
 }
 
-fn restore_nulls(raw: &mut Value, node: &Node<'_>, is_kept: &dyn Fn(&str) -> bool) {
+/// Decoding drops nulls. They stay if a source reads the object differently with them, as where absence widens access.
+fn keep_mistaken_nulls(value: &mut Value, node: &Node<'_>) {
+    let mut written = value.clone();
+    restore_nulls(&mut written, node);
+
+    let read = |value: &Value| {
+        let (object, problems) = Document::from(value.clone()).object();
+        (object, problems.len())
+    };
+    if written != *value && read(&written) != read(value) {
+        *value = written;
+    }
+}
+
+fn restore_nulls(raw: &mut Value, node: &Node<'_>) {
     match (raw, &node.value) {
         (Value::Object(fields), tree::Value::Mapping(entries)) => {
             for (key, child) in entries {
                 if let Some(field) = fields.get_mut(&**key) {
-                    restore_nulls(field, child, is_kept);
-                } else if child.is_null() && is_kept(key) {
+                    restore_nulls(field, child);
+                } else if child.is_null() {
                     fields.insert(key.to_string(), Value::Null);
                 }
             }
         }
         (Value::Array(items), tree::Value::Sequence(children)) => {
             for (item, child) in items.iter_mut().zip(children) {
-                restore_nulls(item, child, is_kept);
+                restore_nulls(item, child);
             }
         }
         _ => {}
@@ -288,10 +301,7 @@ impl Documents {
         match (known::classify(version, kind), kind) {
             (known::KindSupport::Supported(kind), _) => {
                 with_type!(kind, T => normalize_scalars::<T>(&mut value, node));
-
-                // Decoding drops nulls, but a source reports those that would widen access.
-                let is_mistaken = !parse::defects::empty_values(kind, node).is_empty();
-                restore_nulls(&mut value, node, &|key| is_mistaken || is_restriction(key));
+                keep_mistaken_nulls(&mut value, node);
             }
             (_, "StatefulSet") => normalize_scalars::<StatefulSet>(&mut value, node),
             (_, "DaemonSet") => normalize_scalars::<DaemonSet>(&mut value, node),
@@ -345,6 +355,25 @@ mod tests {
         let text = "{apiVersion: security.istio.io/v1, kind: AuthorizationPolicy, metadata: {name: a}, spec: {action: null, rules: [{}]}}";
         let (object, _) = Documents::parse("a.yaml", text.as_bytes()).objects[0].object();
         assert_eq!(object.unwrap().defects()[0].field, "spec.action");
+    }
+
+    #[test]
+    fn only_the_nulls_that_matter_are_kept() {
+        for (rule, is_kept) in [
+            ("{}", false),
+            ("{from: null}", true),
+            ("{form: null}", true),
+        ] {
+            let text = format!(
+                "{{apiVersion: security.istio.io/v1, kind: AuthorizationPolicy, metadata: {{name: a, labels: null}}, spec: {{rules: [{rule}]}}}}"
+            );
+            let read = Documents::parse("a.yaml", text.as_bytes());
+            assert_eq!(
+                read.objects[0].value.to_string().contains("null"),
+                is_kept,
+                "{rule}"
+            );
+        }
     }
 
     #[test]

@@ -4,7 +4,7 @@
 //! Each document and each list item is parsed independently, so an invalid one does not affect the others.
 
 mod consent;
-pub(crate) mod defects;
+mod defects;
 mod embedded;
 mod encoding;
 mod header;

@@ -43,7 +43,7 @@ pub(super) fn unknown_keys(kind: Kind, ignored: Vec<IgnoredField>) -> impl Itera
 }
 
 /// The [`null_fields`] that have no value.
-pub(crate) fn empty_values(kind: Kind, object: &Node<'_>) -> Vec<Defect> {
+pub(super) fn empty_values(kind: Kind, object: &Node<'_>) -> Vec<Defect> {
     let mut defects = Vec::new();
     let Some(spec) = object.field("spec") else {
         return defects;
@@ -61,6 +61,18 @@ pub(crate) fn empty_values(kind: Kind, object: &Node<'_>) -> Vec<Defect> {
     }
     for path in null_fields::paths_in_files(kind) {
         add_empty_values(spec, "spec", path, &mut defects);
+    }
+
+    // Decoding skips a misspelt key without a value, and an empty rule matches everything.
+    if kind == Kind::AuthorizationPolicy {
+        let mut keys = Vec::new();
+        add_empty_values(spec, "spec", ".rules[].*", &mut keys);
+        keys.retain(|defect| {
+            ![".from", ".to", ".when"]
+                .iter()
+                .any(|known| defect.field.ends_with(known))
+        });
+        defects.extend(keys);
     }
     defects
 }

@@ -267,6 +267,7 @@ impl Diagnostics {
             Loss::Spec => true,
             Loss::Field { key, value } => {
                 defect.field.ends_with(".tls.mode")
+                    || value.is_null() && defect.field.contains(".tls.")
                     || defect.field.ends_with(".tls")
                     || defect.field.contains(".proxyProtocol")
                     || tls::may_be_setting(key, value)

@@ -100,10 +100,22 @@ pub(crate) fn parse(gateway: &kinds::IstioGateway) -> Parsed<IstioGateway> {
     let namespace = namespace_of(&gateway.metadata);
     let mut problems = Vec::new();
 
-    // A misspelt selector would select every gateway.
+    let lost_field = |prefix: &str| {
+        gateway
+            .defects
+            .iter()
+            .find_map(|defect| defect.field.strip_prefix(prefix))
+    };
+
+    // A misspelt or missing selector would select every gateway.
     if let Some(field) = spec.unknown_fields.keys().next() {
         let reason = "is not known; the Gateway is ignored";
         problems.push(Problem::new(format!("spec.{field}"), reason));
+    } else if lost_field("spec.selector").is_some() {
+        problems.push(Problem::new(
+            "spec.selector",
+            "is incomplete; the Gateway is ignored",
+        ));
     } else if spec.servers.is_empty() || spec.servers.len() > MAX_SERVERS {
         let reason = format!("must have 1 to {MAX_SERVERS} entries; the Gateway is ignored");
         problems.push(Problem::new("spec.servers", reason));
@@ -124,7 +136,14 @@ pub(crate) fn parse(gateway: &kinds::IstioGateway) -> Parsed<IstioGateway> {
         }
 
         let mut warnings = Vec::new();
-        match server(index, spec, namespace, &mut warnings) {
+        let parsed = match lost_field(&format!("spec.servers[{index}].tls.")) {
+            Some(key) if may_ask_for_certificates(spec) => Err(Problem::new(
+                format!("tls.{key}"),
+                "would admit every certificate of the CA",
+            )),
+            _ => server(index, spec, namespace, &mut warnings),
+        };
+        match parsed {
             Ok(server) => servers.push(server),
             Err(error) => {
                 warnings.push(with_effect(error, "the server is left out"));
