@@ -22,7 +22,6 @@ struct Rule {
     chain: String,
     handle: u64,
     jump: Option<String>,
-    only_returns: bool,
 }
 
 /// Returns the `chains` that are non-empty and are the target of a jump, or `None` if `chains[0]` does not exist.
@@ -40,15 +39,6 @@ pub fn active_chains(
     let active = targets
         .filter(|name| chains.contains(&&**name) && rules.iter().any(|rule| rule.chain == *name));
     Ok(Some(active.collect()))
-}
-
-/// The number of rules in a chain, without those that only return.
-pub fn rule_count(family: Family, table: &str, chain: &str) -> Result<usize, NftError> {
-    let rules = read_rules(family, table).map_err(read_error("rules"))?;
-    let counted = rules
-        .iter()
-        .filter(|rule| rule.chain == chain && !rule.only_returns);
-    Ok(counted.count())
 }
 
 /// Deletes these chains and the jumps to them in one transaction.
@@ -135,7 +125,6 @@ fn read_rules(family: Family, table: &str) -> Result<Vec<Rule>, ReplyError> {
                 chain: text(rule.get_chain()?),
                 handle: rule.get_handle()?,
                 jump: jump_target(&rule),
-                only_returns: only_returns(&rule),
             });
         }
     }
@@ -150,24 +139,6 @@ fn jump_target(rule: &nftables::IterableRuleAttrs<'_>) -> Option<String> {
     };
     let verdict = immediate.get_data().ok()?.get_verdict().ok()?;
     verdict.get_chain().ok().map(text)
-}
-
-/// `iptables-nft` writes `-j RETURN` as a counter and a verdict.
-fn only_returns(rule: &nftables::IterableRuleAttrs<'_>) -> bool {
-    let code = || {
-        let expressions = rule.get_expressions().ok()?;
-        let ExprOps::Immediate(immediate) = expressions.get_elem().nth(1)?.get_data().ok()? else {
-            return None;
-        };
-        immediate
-            .get_data()
-            .ok()?
-            .get_verdict()
-            .ok()?
-            .get_code()
-            .ok()
-    };
-    code() == Some(libc::NFT_RETURN as u32)
 }
 
 fn header(family: Family) -> Nfgenmsg {

@@ -1,5 +1,4 @@
 // SPDX-License-Identifier: Apache-2.0
-// SPDX-License-Identifier: Apache-2.0
 //! Reads what a machine already has that matters to the capture rules, in the calling thread's network namespace.
 
 use capture::contract::{CONNECTION_MARK, NAT_TABLE, ORIGINAL_SOURCE_MARK, PACKET_MARK};
@@ -7,7 +6,8 @@ use capture::xtables;
 
 use crate::rules::istio::{IstioRules, SIDECAR_CHAINS, legacy, version};
 use crate::rules::model::Family;
-use crate::rules::nftables::{self, compat, firewall};
+use crate::rules::nftables;
+use crate::rules::nftables::firewall::{self, Chain, Effect, Table};
 use crate::rules::plan::machine_routing;
 use crate::rules::routes::{self, RouteConflict};
 
@@ -23,9 +23,21 @@ pub(super) enum Conflict {
     #[error("Istio's iptables rules capture this machine; stop its agent and remove them")]
     Istio,
     #[error(
-        "the chain {DOCKER_USER} has rules, but captured connections to published ports pass the input chains instead; repeat the rules there"
+        "the chain {0} refuses forwarded traffic, but captured connections to published ports pass the input chains instead; repeat its rules there"
     )]
-    ForwardRules,
+    ForwardRules(String),
+    #[error(
+        "the chain {0} forwards ports, but captured connections pass only the NAT rules of the output hook; repeat its rules there, or list the ports in EXCLUDE_INBOUND_PORTS"
+    )]
+    PortForwards(String),
+    #[error(
+        "the chain {0} has rules for users or cgroups, but ztunnel makes all captured connections; list their destinations in EXCLUDE_OUTBOUND_PORTS or EXCLUDE_OUTBOUND_IP_RANGES"
+    )]
+    OwnerRules(String),
+    #[error(
+        "the chain {0} refuses outbound traffic by default; it must accept the destinations 127.0.0.1 and ::1, where captured traffic goes first"
+    )]
+    ClosedOutput(String),
 }
 
 #[derive(Debug)]
@@ -46,22 +58,15 @@ impl Host {
             conflicts.push(Conflict::Istio);
         }
 
-        let mut firewall = firewall::input_chains()?;
-        let mut forward_rules = 0;
-        for family in FAMILIES {
-            forward_rules += compat::rule_count(family, "filter", DOCKER_USER)?;
-            let version = version(family);
-            if xtables::names(version)?.iter().any(|name| name == "filter") {
-                let table = xtables::read(version, "filter")?;
-                forward_rules += legacy::rule_count(&table, version, DOCKER_USER)?;
-                if legacy::filters_input(&table, version) {
-                    firewall.push(format!("INPUT of legacy iptables for {family}"));
-                }
-            }
-        }
-        if forward_rules > 0 {
-            conflicts.push(Conflict::ForwardRules);
-        }
+        let tables = read_tables()?;
+        conflicts.extend(published_port_conflicts(&tables));
+        conflicts.extend(outbound_conflicts(&tables));
+        let firewall = chains(&tables, libc::NF_INET_LOCAL_IN)
+            .filter(|found| {
+                found.chain.is_filter && (found.chain.drops || !found.chain.rules.is_empty())
+            })
+            .map(|found| found.to_string())
+            .collect();
 
         Ok(Self {
             is_captured: !nftables::existing(&[NAT_TABLE])?.is_empty(),
@@ -69,4 +74,111 @@ impl Host {
             conflicts,
         })
     }
+}
+
+/// The machine's own tables.
+fn read_tables() -> anyhow::Result<Vec<Table>> {
+    let mut tables = firewall::read()?;
+    tables.retain(|table| table.name != NAT_TABLE);
+    for version in FAMILIES.map(version) {
+        for name in xtables::names(version)? {
+            tables.push(legacy::outline(
+                &name,
+                &xtables::read(version, &name)?,
+                version,
+            )?);
+        }
+    }
+    Ok(tables)
+}
+
+struct FoundChain<'t> {
+    table: &'t Table,
+    name: &'t str,
+    chain: &'t Chain,
+}
+
+impl FoundChain<'_> {
+    fn count(&self, effect: &Effect) -> usize {
+        self.chain
+            .rules
+            .iter()
+            .filter(|rule| rule.effect == *effect)
+            .count()
+    }
+}
+
+impl std::fmt::Display for FoundChain<'_> {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        write!(f, "{} {} {}", self.table.family, self.table.name, self.name)
+    }
+}
+
+/// The chains that the packets of a hook may pass.
+fn chains(tables: &[Table], hook: i32) -> impl Iterator<Item = FoundChain<'_>> {
+    tables.iter().flat_map(move |table| {
+        table
+            .reachable(hook)
+            .into_iter()
+            .map(move |(name, chain)| FoundChain { table, name, chain })
+    })
+}
+
+/// ztunnel's connection to a published port passes the output hook, and neither prerouting nor forward.
+fn published_port_conflicts(tables: &[Table]) -> Vec<Conflict> {
+    let translations = |tables, hook| {
+        chains(tables, hook)
+            .map(|found| found.count(&Effect::Translate))
+            .sum::<usize>()
+    };
+    let mut conflicts = Vec::new();
+    for table in tables.chunks(1) {
+        if translations(table, libc::NF_INET_PRE_ROUTING)
+            > translations(table, libc::NF_INET_LOCAL_OUT)
+        {
+            let first = chains(table, libc::NF_INET_PRE_ROUTING)
+                .find(|found| found.count(&Effect::Translate) > 0);
+            conflicts.extend(first.map(|found| Conflict::PortForwards(found.to_string())));
+        }
+    }
+
+    // Docker's own chains and its policy refuse only what is not published. It can publish a port at any time.
+    let has_published_ports = translations(tables, libc::NF_INET_PRE_ROUTING) > 0;
+    let mut forward = chains(tables, libc::NF_INET_FORWARD);
+    let refusing = forward.find(|found| {
+        let refuses = found.count(&Effect::Refuse) > 0;
+        if found.name == DOCKER_USER {
+            return refuses
+                || found
+                    .chain
+                    .rules
+                    .iter()
+                    .any(|rule| matches!(rule.effect, Effect::Jump(_)));
+        }
+        let drops = found.chain.drops && !found.table.chains.contains_key(DOCKER_USER);
+        has_published_ports && !found.name.starts_with("DOCKER") && (refuses || drops)
+    });
+    conflicts.extend(refusing.map(|found| Conflict::ForwardRules(found.to_string())));
+    conflicts
+}
+
+/// The output chains see a captured connection twice: on its way to ztunnel, and then as ztunnel's own.
+fn outbound_conflicts(tables: &[Table]) -> Vec<Conflict> {
+    let mut conflicts = Vec::new();
+    for found in chains(tables, libc::NF_INET_LOCAL_OUT) {
+        let Chain {
+            hook, drops, rules, ..
+        } = found.chain;
+        if rules.iter().any(|rule| rule.matches_owner) {
+            conflicts.push(Conflict::OwnerRules(found.to_string()));
+        }
+
+        let refuses_the_rest = rules
+            .last()
+            .is_some_and(|rule| rule.effect == Effect::Refuse && !rule.has_conditions);
+        if *drops || hook.is_some() && refuses_the_rest {
+            conflicts.push(Conflict::ClosedOutput(found.to_string()));
+        }
+    }
+    conflicts
 }

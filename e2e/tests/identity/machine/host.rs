@@ -1,5 +1,4 @@
 // SPDX-License-Identifier: Apache-2.0
-// SPDX-License-Identifier: Apache-2.0
 //! A machine keeps its firewall, its routing tables and its containers.
 
 use anyhow::{Result, ensure};
@@ -133,11 +132,54 @@ fn keeps_its_routes_and_reports_conflicts(machine: &mut Machine) -> Result<()> {
     assert_eq!(routing()?, before);
     shell("ip rule delete priority 500; ip route flush table 100")?;
 
+    reports_conflicting_rules(redirect)?;
+
     // The routing of an earlier release goes with the upgrade.
     shell(
         "ip rule add fwmark 0x111/0xfff lookup 100 priority 32764; ip route add local default dev lo table 100",
     )?;
     shell(&format!("{redirect} apply"))?;
     ensure!(!routing()?.contains(" 100"), "{}", routing()?);
+    Ok(())
+}
+
+/// Each set of rules is in a new network namespace.
+fn reports_conflicting_rules(redirect: &str) -> Result<()> {
+    const DOCKER: &str = "$T -t nat -N DOCKER; $T -t nat -A PREROUTING -j DOCKER; $T -t nat -A OUTPUT -j DOCKER
+        $T -t nat -A DOCKER -p tcp --dport 80 -j DNAT --to 10.77.9.2
+        $T -N DOCKER; $T -N DOCKER-USER; $T -A FORWARD -j DOCKER-USER; $T -A FORWARD -j DOCKER; $T -A DOCKER -j DROP; $T -P FORWARD DROP";
+    const OUTPUT: &str = "nft 'table inet own { chain o { type filter hook output priority 0; meta skuid 7 reject; }; }'";
+
+    for (rules, expected) in [
+        ("$T -A OUTPUT -p tcp --dport 25 -j DROP", "are installed"),
+        (
+            "$T -A DOCKER-USER -s 10.0.0.1 -j DROP",
+            "DOCKER-USER refuses forwarded",
+        ),
+        (
+            "$T -I FORWARD -s 10.0.0.1 -j DROP",
+            "FORWARD refuses forwarded",
+        ),
+        (
+            "$T -t nat -A PREROUTING -p tcp --dport 81 -j REDIRECT --to-ports 82",
+            "PREROUTING forwards ports",
+        ),
+        (
+            "$T -A OUTPUT -m owner --uid-owner 7 -j DROP",
+            "rules for users",
+        ),
+        (OUTPUT, "rules for users"),
+        ("$T -P OUTPUT DROP", "by default"),
+        ("$T -A OUTPUT -j REJECT", "by default"),
+    ] {
+        for program in ["iptables-nft", "iptables-legacy"] {
+            let script = format!(
+                "T={program}; ip link set lo up; {DOCKER}; {rules}; {redirect} apply 2>&1 || true"
+            );
+            let report =
+                lab().run_ok(&["exec", HOST, "--", "unshare", "-n", "sh", "-ec", &script])?;
+            ensure!(report.contains(expected), "{program}: {rules}: {report}");
+        }
+    }
     Ok(())
 }

@@ -10,12 +10,13 @@ use std::ops::Range;
 
 use capture::xtables::{Table, Version};
 
+use crate::rules::nftables::firewall::{self, Effect};
+
 /// Offsets in `struct xt_entry_target`.
 const TARGET_NAME: Range<usize> = 2..31;
 const TARGET_DATA: usize = 32;
-/// Verdicts of a standard target.
-const ACCEPT: i32 = -libc::NF_ACCEPT - 1;
-const RETURN: i32 = -libc::NF_REPEAT - 1;
+/// A verdict of a standard target.
+const DROP: i32 = -libc::NF_DROP - 1;
 
 struct Entry<'a> {
     bytes: Range<usize>,
@@ -25,6 +26,10 @@ struct Entry<'a> {
     jump: Option<(usize, usize)>,
     /// The verdict of a standard target.
     verdict: Option<i32>,
+    /// All that precedes the target.
+    conditions: &'a [u8],
+    /// Empty for a standard target.
+    target: &'a str,
 }
 
 /// Returns the `chains` that are non-empty and are the target of a jump, or `None` if `chains[0]` does not exist.
@@ -42,22 +47,67 @@ pub(super) fn active_chains(
     Ok((size(chains[0]) > 0).then(|| active.map(str::to_owned).collect()))
 }
 
-/// Whether `INPUT` has a rule, or a policy other than `ACCEPT`.
-pub(crate) fn filters_input(table: &Table, version: Version) -> bool {
-    const INPUT: usize = libc::NF_INET_LOCAL_IN as usize;
-    let (first, policy) = (table.hook_entry[INPUT], table.underflow[INPUT]);
-    let policy_entry = parse_entry(&table.entries, policy as usize, version, None);
-    first != policy || policy_entry.is_none_or(|entry| entry.verdict != Some(ACCEPT))
+/// The outline of the table `name`.
+pub(crate) fn outline(name: &str, table: &Table, version: Version) -> io::Result<firewall::Table> {
+    const HOOKS: [&str; 5] = ["PREROUTING", "INPUT", "FORWARD", "OUTPUT", "POSTROUTING"];
+    let mut outline = firewall::Table {
+        family: format!("legacy iptables {version:?}"),
+        name: name.to_owned(),
+        ..firewall::Table::default()
+    };
+
+    let entries = parse_entries(table, version)?;
+    for entry in &entries {
+        let start = entry.bytes.start as u32;
+        let hook = (0..HOOKS.len()).find(|&hook| {
+            table.valid_hooks & 1 << hook != 0
+                && (table.hook_entry[hook]..=table.underflow[hook]).contains(&start)
+        });
+        let chain = hook
+            .map(|hook| HOOKS[hook])
+            .or(entry.chain)
+            .unwrap_or_default();
+        let chain = outline.chains.entry(chain.to_owned()).or_default();
+
+        // The last entry of a base chain is its policy.
+        if hook.is_some_and(|hook| table.underflow[hook] == start) {
+            chain.hook = hook.map(|hook| hook as i32);
+            chain.is_filter = name == "filter";
+            chain.drops = entry.verdict == Some(DROP);
+        } else {
+            chain.rules.push(outline_rule(&entries, entry, version));
+        }
+    }
+    Ok(outline)
 }
 
-/// The number of entries of a user-defined chain that do not return.
-pub(crate) fn rule_count(table: &Table, version: Version, chain: &str) -> io::Result<usize> {
-    let entries = parse_entries(table, version)?;
-    let rules = entries
-        .iter()
-        .filter(|entry| entry.chain == Some(chain))
-        .skip(1);
-    Ok(rules.filter(|entry| entry.verdict != Some(RETURN)).count())
+fn outline_rule(entries: &[Entry<'_>], entry: &Entry<'_>, version: Version) -> firewall::Rule {
+    // The sizes of `struct ipt_ip` and `struct ipt_entry`, or those for IPv6. The extensions' matches follow.
+    let (addresses, fixed) = match version {
+        Version::V4 => (84, 112),
+        Version::V6 => (136, 168),
+    };
+    let extensions = entry.conditions.get(fixed..).unwrap_or_default();
+    let has_match = |name: &&str| {
+        extensions
+            .chunks(8)
+            .any(|word| word.get(2..).is_some_and(|start| text(start) == *name))
+    };
+
+    firewall::Rule {
+        effect: match jump_target(entries, entry) {
+            Some(chain) => Effect::Jump(chain.to_owned()),
+            None if entry.verdict == Some(DROP) => Effect::Refuse,
+            None => Effect::of_target(entry.target),
+        },
+        has_conditions: !extensions.is_empty()
+            || entry
+                .conditions
+                .iter()
+                .take(addresses)
+                .any(|byte| *byte != 0),
+        matches_owner: firewall::OWNER_MATCHES.iter().any(has_match),
+    }
 }
 
 /// The table without these chains and the jumps to them.
@@ -127,8 +177,10 @@ fn parse_entry<'a>(
         chain,
         jump: None,
         verdict: None,
+        conditions: table.get(start..target_start)?,
+        target: text(&target[TARGET_NAME]),
     };
-    match text(&target[TARGET_NAME]) {
+    match entry.target {
         "ERROR" => entry.chain = Some(text(data)),
         "" => {
             let verdict = i32::from_ne_bytes(*data.first_chunk()?);
