@@ -15,7 +15,7 @@ use linkerd2_proxy_api::inbound::inbound_server_policies_server::InboundServerPo
 use linkerd2_proxy_api::inbound::{self as api, PortSpec, grpc_route, http_route, proxy_protocol};
 use linkerd2_proxy_api::meta::Metadata;
 use model::index::Index;
-use model::index::linkerd::{Dependencies, inbound_rules};
+use model::index::linkerd::{Dependencies, inbound_rules, sidecar_routes};
 use parking_lot::RwLock;
 use proto::waypoint as wire;
 use tonic::{Request, Response, Status};
@@ -116,7 +116,12 @@ impl InboundServerPolicies for InboundService {
 }
 
 fn server(policy: &Inbound, settings: &Settings) -> api::Server {
-    let http = || policy.http_routes.iter().map(http_route).collect();
+    let http = || {
+        sidecar_routes(&policy.http_routes)
+            .iter()
+            .map(http_route)
+            .collect()
+    };
     let limit = policy
         .rate_limit
         .as_ref()
@@ -136,7 +141,10 @@ fn server(policy: &Inbound, settings: &Settings) -> api::Server {
             local_rate_limit: limit,
         }),
         Protocol::Grpc => proxy_protocol::Kind::Grpc(proxy_protocol::Grpc {
-            routes: policy.grpc_routes.iter().map(grpc_route).collect(),
+            routes: sidecar_routes(&policy.grpc_routes)
+                .iter()
+                .map(grpc_route)
+                .collect(),
         }),
         Protocol::Opaque => proxy_protocol::Kind::Opaque(proxy_protocol::Opaque {}),
         Protocol::Tls => proxy_protocol::Kind::Tls(proxy_protocol::Tls {}),

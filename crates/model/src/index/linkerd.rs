@@ -31,7 +31,7 @@ pub use self::destinations::{Declared, ServicePort, Target};
 pub use self::endpoints::{
     Dependencies, Endpoint, Endpoints, Preference, ServiceTarget, Tls, Transport,
 };
-pub use crate::input::linkerd::server_route::inbound_rules;
+pub use crate::input::linkerd::server_route::{inbound_rules, sidecar_routes};
 
 /// The problem of each Linkerd object while support is off.
 pub(crate) const DISABLED: &str = "has no effect, because Linkerd support is off: set the chart value linkerd.enabled, or LINKERD_ENABLED=true";

@@ -3,12 +3,15 @@
 
 use std::collections::BTreeMap;
 
+use cluster::k8s_openapi::api::core::v1::{PodTemplateSpec, Service};
 use cluster::k8s_openapi::api::networking::v1::{NetworkPolicyEgressRule, NetworkPolicySpec};
 use cluster::k8s_openapi::apimachinery::pkg::apis::meta::v1::LabelSelector;
 use cluster::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use cluster::{Document, Documents};
+use kinds::linkerd::PortSet;
 use linkerd_inject::{CONFIG_MAP, Values};
 use linkerd_policy::{Release, Settings};
+use serde::Deserialize as _;
 
 use super::verdicts::{self, Finding, Verdict};
 use crate::client::admin::Error;
@@ -141,30 +144,86 @@ impl<'d> Installed<'d> {
             notes.push("a sidecar of this release replaces Host when it calls a Service with a waypoint; move the callers of virtual hosts first".to_owned());
         }
 
+        notes
+            .iter()
+            .filter_map(|note| self.on_values(Verdict::Works, note))
+            .chain(self.ports_that_lose_tls())
+            .collect()
+    }
+
+    /// Sidecars use mutual TLS to a port that only the chart ignores, unless they ignore the port that they dial.
+    fn ports_that_lose_tls(&self) -> Vec<Finding> {
         let [inbound, outbound] = [
             "proxyInit.ignoreInboundPorts",
             "proxyInit.ignoreOutboundPorts",
         ]
-        .map(|key| kinds::linkerd::PortSet::parse(&self.values.text(key), &|_| None).0);
-        let encrypted = inbound
-            .ranges()
-            .iter()
-            .cloned()
-            .flatten()
-            .find(|port| !outbound.contains(*port));
-        let loses_tls = encrypted.and_then(|port| {
-            let message = format!(
-                "proxyInit.ignoreInboundPorts has ports such as {port} that sidecars still call over mutual TLS; a moved pod gets plaintext there, \
-                 without a policy, unless its own config.linkerd.io/skip-inbound-ports leaves them out"
-            );
-            self.on_values(Verdict::Unsupported, &message)
-        });
+        .map(|key| PortSet::parse(&self.values.text(key), &|_| None).0);
+        let has =
+            |ports: &PortSet, port: i32| u16::try_from(port).is_ok_and(|port| ports.contains(port));
+        let message = |port| {
+            format!(
+                "proxyInit.ignoreInboundPorts has port {port}, which sidecars still call over mutual TLS; a moved pod gets plaintext there, \
+             without a policy, unless its own config.linkerd.io/skip-inbound-ports leaves it out"
+            )
+        };
 
-        notes
+        let mut ignored = inbound.ranges().iter().cloned().flatten();
+        let dialled = ignored.find(|port| !outbound.contains(*port));
+        let mut findings = Vec::from_iter(
+            dialled
+                .and_then(|port| self.on_values(Verdict::Unsupported, &message(i32::from(port)))),
+        );
+
+        let mut named = BTreeMap::new();
+        for document in &self.documents.objects {
+            let template = linkerd_inject::template_pointer(&document.value)
+                .and_then(|pointer| document.value.pointer(pointer));
+            let spec =
+                template.and_then(|template| PodTemplateSpec::deserialize(template).ok()?.spec);
+            let ports = spec
+                .into_iter()
+                .flat_map(|spec| spec.containers)
+                .flat_map(|container| container.ports.unwrap_or_default());
+            named.extend(
+                ports
+                    .filter(|port| has(&inbound, port.container_port))
+                    .map(|port| ((document.namespace(), port.name), port.container_port)),
+            );
+        }
+
+        for document in self
+            .documents
+            .objects
             .iter()
-            .filter_map(|note| self.on_values(Verdict::Works, note))
-            .chain(loses_tls)
-            .collect()
+            .filter(|document| document.kind() == "Service")
+        {
+            let ports = Service::deserialize(&document.value)
+                .ok()
+                .and_then(|service| service.spec?.ports);
+            for port in ports
+                .into_iter()
+                .flatten()
+                .filter(|port| !has(&outbound, port.port))
+            {
+                let target = match port.target_port {
+                    None => Some(port.port),
+                    Some(IntOrString::Int(number)) => Some(number),
+                    Some(IntOrString::String(name)) => {
+                        named.get(&(document.namespace(), Some(name))).copied()
+                    }
+                };
+                let target = target.filter(|target| has(&inbound, *target));
+                findings.extend(target.map(|target| {
+                    Finding::new(
+                        Verdict::Unsupported,
+                        document,
+                        "spec.ports",
+                        &message(target),
+                    )
+                }));
+            }
+        }
+        findings
     }
 
     fn on_values(&self, verdict: Verdict, message: &str) -> Option<Finding> {

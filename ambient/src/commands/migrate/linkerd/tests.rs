@@ -281,3 +281,19 @@ fn a_route_to_a_backend_that_would_deny_its_waypoint_is_unsupported() {
         );
     }
 }
+
+#[test]
+fn a_service_that_leads_to_an_ignored_port_is_reported_unless_callers_ignore_it_too() {
+    for (port, is_reported) in [(80, true), (4567, false)] {
+        let (verdicts, ..) = migrate(&"
+{apiVersion: v1, kind: ConfigMap, metadata: {name: linkerd-config, namespace: linkerd},
+ data: {values: 'proxyInit: {ignoreInboundPorts: \"4567\", ignoreOutboundPorts: \"4567\"}'}}
+---
+{apiVersion: v1, kind: Service, metadata: {name: site}, spec: {ports: [{port: PORT, targetPort: 4567}]}}".replace("PORT", &port.to_string()));
+        assert_eq!(
+            verdicts.contains(&"Unsupported Service shop/site".to_owned()),
+            is_reported,
+            "{verdicts:?}"
+        );
+    }
+}

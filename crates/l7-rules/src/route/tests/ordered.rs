@@ -190,7 +190,7 @@ fn a_request_past_the_search_limit_takes_no_later_route() {
     let input = TestRequest::new(&format!("/{}", "a".repeat(10_000)));
     match table.route(&input.request(), NOW, &mut rng()) {
         RouteAction::Local(LocalAction::Reject { reason, .. }) => {
-            assert_eq!(reason, crate::route::RouteError::SearchLimit)
+            assert_eq!(reason, RouteError::SearchLimit)
         }
         other => panic!("{other:?}"),
     }

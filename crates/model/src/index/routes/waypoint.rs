@@ -133,7 +133,7 @@ fn host_resources(
     state.mesh_defaults().add_retry(&mut message);
     if state.linkerd().is_some() {
         add_linkerd_routes(state, parent, input, profiles, &mut message);
-        message.any_upgrade = follows_linkerd(state, input.namespace);
+        message.any_upgrade = input.merges_routes;
     }
 
     let resources = binding.gateways().map(|waypoint| {

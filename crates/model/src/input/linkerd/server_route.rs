@@ -8,10 +8,8 @@ use proto::waypoint::http_filter;
 use crate::input::gateway_api::routes::{grpc, http};
 use crate::input::route::{self, Filter, HttpRule, Reachability};
 
-/// Validates the rules of a Server's route like those of any other route. They need no backends.
-pub fn inbound_rules(rules: &Rules) -> Vec<wire::HttpRule> {
-    let parsed = match rules {
-        Rules::Http(rules) if rules.is_empty() => return Vec::new(),
+fn parse(rules: &Rules) -> route::Route {
+    match rules {
         Rules::Http(rules) => {
             let mut route = kinds::HTTPRoute::default();
             route.spec.rules.clone_from(rules);
@@ -22,31 +20,30 @@ pub fn inbound_rules(rules: &Rules) -> Vec<wire::HttpRule> {
             route.spec.rules.clone_from(rules);
             grpc::parse(&route)
         }
-    };
+    }
+}
 
-    // Without its match, a restricted request would take a more open route. Sidecars rank this expression highest.
-    if let Some(error) = parsed
+fn has_invalid_match(rules: &Rules) -> bool {
+    parse(rules)
         .errors
         .iter()
-        .find(|error| error.field.contains(".matches["))
-    {
-        let path = wire::PathMatch {
-            kind: Some(wire::path_match::Kind::Regex(".*".to_owned())),
-        };
-        let matches = match rules {
-            Rules::Http(_) => vec![wire::HttpMatch {
-                path: Some(path),
-                ..wire::HttpMatch::default()
-            }],
-            Rules::Grpc(_) => Vec::new(),
-        };
-        return vec![wire::HttpRule {
-            matches,
-            invalid: format!("{}: {}", error.field, error.message),
-            ..wire::HttpRule::default()
-        }];
-    }
+        .any(|error| error.field.contains(".matches["))
+}
 
+/// The routes that a sidecar gets. One with an invalid match replaces all, or its requests would take a more open one.
+pub fn sidecar_routes(routes: &[linkerd_policy::Route]) -> &[linkerd_policy::Route] {
+    let invalid = routes
+        .iter()
+        .find(|route| !route.reference.is_default() && has_invalid_match(&route.rules));
+    invalid.map_or(routes, std::slice::from_ref)
+}
+
+/// Validates the rules of a Server's route like those of any other route. They need no backends.
+pub fn inbound_rules(rules: &Rules) -> Vec<wire::HttpRule> {
+    if matches!(rules, Rules::Http(rules) if rules.is_empty()) {
+        return Vec::new();
+    }
+    let parsed = parse(rules);
     let route::Rules::Http(rules) = parsed.rules else {
         return Vec::new();
     };

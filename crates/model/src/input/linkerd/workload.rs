@@ -61,34 +61,18 @@ fn parse_sidecar(pod: &core::Pod, proxy: &core::Container, annotations: &Annotat
         .iter()
         .flat_map(|spec| spec.init_containers.iter().flatten());
     let init = init.find(|container| container.name == INIT_CONTAINER);
-    let argument = |flag: &str| {
-        let arguments = init.into_iter().flat_map(|init| init.args.iter().flatten());
-        arguments
-            .skip_while(|argument| *argument != flag)
-            .nth(1)
-            .map(String::as_str)
-    };
-    let parse = |list: Option<&str>| {
-        PortSet::parse(list.unwrap_or_default(), &|name| {
-            linkerd::named_port(pod, name)
-        })
-        .0
-    };
-    let annotated = annotations.get(annotations::SKIP_INBOUND_PORTS);
-    let mut ignored = parse(argument("--inbound-ports-to-ignore").or(annotated));
+    let arguments = init.into_iter().flat_map(|init| init.args.iter().flatten());
+    let ignored = arguments
+        .skip_while(|argument| *argument != "--inbound-ports-to-ignore")
+        .nth(1);
 
-    // Linkerd's control plane knows only the annotation. So a port that the chart's values ignore still gets mutual TLS
-    // through the inbound port, unless callers ignore it too.
-    if annotated.is_none() {
-        let outbound = parse(argument("--outbound-ports-to-ignore"));
-        let overlaps = ignored.ranges().iter().flat_map(|one| {
-            outbound
-                .ranges()
-                .iter()
-                .map(move |other| *one.start().max(other.start())..=*one.end().min(other.end()))
-        });
-        ignored = overlaps.filter(|range| !range.is_empty()).collect();
-    }
+    // Linkerd's control plane knows only the annotation. A port that only the chart's values ignore still gets mutual TLS,
+    // through the inbound port.
+    let annotated = annotations.get(annotations::SKIP_INBOUND_PORTS);
+    let ignored = annotated.map(|annotated| ignored.map_or(annotated, String::as_str));
+    let (ignored, _) = PortSet::parse(ignored.unwrap_or_default(), &|name| {
+        linkerd::named_port(pod, name)
+    });
 
     let own = [
         listen_port("LINKERD2_PROXY_CONTROL_LISTEN_ADDR", CONTROL_PORT),

@@ -125,7 +125,7 @@ fn a_sidecar_pod_is_never_an_hbone_endpoint_and_its_ports_come_from_its_spec() {
         "config.linkerd.io/opaque-ports": "db",
     }));
     pod["spec"]["initContainers"] = json!([
-        {"name": "linkerd-init", "args": ["--inbound-ports-to-ignore", "4190,4191,7000-7009,9100", "--outbound-ports-to-ignore", "443,7000-7020"]},
+        {"name": "linkerd-init", "args": ["--inbound-ports-to-ignore", "4190,4191,7000-7009"]},
         {"name": "linkerd-proxy", "env": [{"name": "LINKERD2_PROXY_INBOUND_LISTEN_ADDR", "value": "[::]:5143"}]},
     ]);
     let ambient = namespace(json!({"istio.io/dataplane-mode": "ambient"}), json!({}));

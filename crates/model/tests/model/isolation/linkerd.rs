@@ -164,3 +164,26 @@ fn a_servers_route_with_an_empty_list_of_rules_matches_nothing() {
         );
     }
 }
+
+#[test]
+fn a_route_with_an_invalid_match_withholds_the_open_routes_from_a_sidecar() {
+    let parents = json!([{"group": "policy.linkerd.io", "kind": "Server", "name": "s00"}]);
+    let mut objects = policies(1, 1);
+    for (name, path) in [("open", "/"), ("restricted", "/g%2Fp")] {
+        objects.push(object(
+            "HTTPRoute",
+            name,
+            json!({"parentRefs": parents, "rules": [{"matches": [{"path": {"value": path}}]}]}),
+        ));
+    }
+
+    let policy = cluster(&objects)
+        .index
+        .linkerd_inbound(&key(Kind::Pod, "acme/app"), 1000)
+        .expect("a policy");
+    let routes = model::index::linkerd::sidecar_routes(&policy.http_routes);
+    assert_eq!(
+        Vec::from_iter(routes.iter().map(|route| &route.reference.name)),
+        ["restricted"]
+    );
+}
