@@ -1,5 +1,4 @@
 // SPDX-License-Identifier: Apache-2.0
-// SPDX-License-Identifier: Apache-2.0
 //! Receives the reports of machines, and records their health in an annotation of their WorkloadEntries.
 //!
 //! The replica that a machine reports to writes that annotation when the health changes, when the reports stop, and

@@ -1,5 +1,4 @@
 // SPDX-License-Identifier: Apache-2.0
-// SPDX-License-Identifier: Apache-2.0
 //! Reports a machine's health to the control plane, which also registers the machine if it asks for that.
 
 pub(crate) mod probe;

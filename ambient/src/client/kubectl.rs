@@ -43,7 +43,7 @@ pub(crate) struct Cluster {
     kubectl: PathBuf,
     /// Use the lab that `e2e up` runs on this machine instead of a cluster
     #[arg(long, value_name = "NAME", num_args = 0..=1, require_equals = true,
-        default_missing_value = "default", conflicts_with_all = ["kubeconfig", "context"])]
+        default_missing_value = "default", conflicts_with = "kubeconfig")]
     lab: Option<String>,
 }
 

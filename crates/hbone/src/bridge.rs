@@ -1,5 +1,4 @@
 // SPDX-License-Identifier: Apache-2.0
-// SPDX-License-Identifier: Apache-2.0
 //! Lets a connection with double HBONE move to another process.
 //!
 //! Only a tunnel on a socket can be suspended, and only if each of its streams is relayed to a socket. So when an inner

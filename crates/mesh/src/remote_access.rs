@@ -125,6 +125,12 @@ impl Service {
             && peer.is_some_and(|peer| !self.trusts_waypoint(peer))
     }
 
+    /// Whether it is headless, so that clients on other networks dial its members as local ones do, without its waypoint.
+    /// Not if ingress gateways must use that, because they could pass for such clients.
+    pub fn has_direct_members(&self) -> bool {
+        self.vips.is_empty() && !self.ingress_use_waypoint
+    }
+
     /// Whether a verified peer is the service's waypoint in another cluster, and may skip this cluster's.
     pub fn trusts_waypoint(&self, peer: &SpiffeId) -> bool {
         let waypoints = self.cluster_waypoints.as_ref();

@@ -1,5 +1,4 @@
 // SPDX-License-Identifier: Apache-2.0
-// SPDX-License-Identifier: Apache-2.0
 //! The readiness probe of a WorkloadGroup, which `ambient` checks and a machine's ztunnel runs.
 
 use std::num::NonZeroU16;

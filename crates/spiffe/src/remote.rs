@@ -1,5 +1,4 @@
 // SPDX-License-Identifier: Apache-2.0
-// SPDX-License-Identifier: Apache-2.0
 //! The trust domains of linked clusters.
 
 use std::collections::BTreeMap;

@@ -1,5 +1,4 @@
 // SPDX-License-Identifier: Apache-2.0
-// SPDX-License-Identifier: Apache-2.0
 //! A request to another cluster passes exactly one waypoint: in both layouts, with a waypoint on either side or on both, and
 //! from a pod, an ingress gateway or a machine.
 

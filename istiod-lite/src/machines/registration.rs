@@ -1,5 +1,4 @@
 // SPDX-License-Identifier: Apache-2.0
-// SPDX-License-Identifier: Apache-2.0
 //! Creates the WorkloadEntry of a machine from its WorkloadGroup.
 
 use std::collections::BTreeMap;

@@ -142,6 +142,7 @@ impl<'s> Router<'s> {
             (Some(RequestSource::IngressGateway), Some(peer)) => {
                 request.service.admits_ingress(peer, self.pod)
             }
+            (None, _) => request.headers.endpoint.is_some() && request.service.has_direct_members(),
             _ => false,
         }
     }

@@ -1,5 +1,4 @@
 // SPDX-License-Identifier: Apache-2.0
-// SPDX-License-Identifier: Apache-2.0
 //! `/debug/cluster_paths`: opens a TCP connection from this node to each linked cluster. Nothing is sent on it.
 //!
 //! The addresses come from the control plane, so a caller cannot choose where ztunnel connects to.

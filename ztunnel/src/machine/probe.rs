@@ -1,5 +1,4 @@
 // SPDX-License-Identifier: Apache-2.0
-// SPDX-License-Identifier: Apache-2.0
 //! Runs the readiness probe of a WorkloadGroup on a machine.
 
 use std::net::{IpAddr, SocketAddr};

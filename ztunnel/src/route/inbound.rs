@@ -122,6 +122,7 @@ pub fn check_exposed(
     };
     let enters_here = |service: &Service| {
         let needs_no_waypoint = service.waypoints().next().is_none()
+            || service.has_direct_members()
             || service.trusts_waypoint(peer)
             || service.admits_ingress(peer, gateway);
         service.waypoints().any(is_local) || needs_no_waypoint && is_endpoint_of(local, service)

@@ -1,5 +1,4 @@
 // SPDX-License-Identifier: Apache-2.0
-// SPDX-License-Identifier: Apache-2.0
 //! Whether the nodes reach a linked cluster, from the connections that each ztunnel has just tried. Pure.
 
 use admin_api::ztunnel::ClusterPaths;

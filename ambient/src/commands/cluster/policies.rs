@@ -1,5 +1,4 @@
 // SPDX-License-Identifier: Apache-2.0
-// SPDX-License-Identifier: Apache-2.0
 //! Finds the L7 policies and routes of shared services that differ between two clusters.
 //!
 //! A request passes the waypoint of one cluster, so such a difference makes the result depend on where the client runs.

@@ -84,6 +84,18 @@ fn tunnel_through_an_east_west_gateway_reaches_only_an_exposed_service() {
     assert!(allows(&trusting(client()), &server(), "10.0.0.9", HOST));
     assert!(!allows(&trusting(waypoint()), &server(), "10.0.0.9", HOST));
 
+    for ingress_use_waypoint in [false, true] {
+        let headless = Service {
+            vips: Vec::new(),
+            ingress_use_waypoint,
+            ..with_waypoint.clone()
+        };
+        assert_eq!(
+            allows(&headless, &server(), "10.0.0.9", HOST),
+            !ingress_use_waypoint
+        );
+    }
+
     // Other senders are not restricted.
     assert!(allows(&cart(), &server(), "10.0.0.1", "10.0.0.2:9090"));
 }

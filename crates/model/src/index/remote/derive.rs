@@ -173,7 +173,8 @@ impl RemoteWorkloads {
                 backed.ports.clone(),
             );
 
-            if service.model.vips.is_empty() && service.waypoints.is_empty() {
+            let is_direct = service.waypoints.is_empty() || !service.waypoint_for_ingress;
+            if service.model.vips.is_empty() && is_direct && endpoint.has_tunnel() {
                 let member = HeadlessMember {
                     object: &self.0,
                     position,

@@ -1,5 +1,4 @@
 // SPDX-License-Identifier: Apache-2.0
-// SPDX-License-Identifier: Apache-2.0
 //! Merges the ports of entries that define one host in one namespace, as Istio does for its gateways.
 //!
 //! The oldest entry owns the host. A newer one adds its ports if it describes the same endpoints for the same clients.
