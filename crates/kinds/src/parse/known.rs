@@ -89,7 +89,9 @@ pub(crate) fn classify(api_version: &str, name: &str) -> KindSupport {
         }
         // It may restrict access, and no other product has a kind of this name in such a group.
         None if name == Kind::GatewayPolicy.name()
-            && (group.is_empty() || resembles(group, Kind::GatewayPolicy.group())) =>
+            && (group.is_empty()
+                || group.contains("culvert")
+                || resembles(group, Kind::GatewayPolicy.group())) =>
         {
             KindSupport::UnknownVersion(Kind::GatewayPolicy)
         }

@@ -39,7 +39,7 @@ pub(super) fn has_key(node: &Node<'_>, wanted: &str) -> bool {
     match &node.value {
         Value::Mapping(entries) => entries
             .iter()
-            .any(|(key, child)| **key == *wanted || has_key(child, wanted)),
+            .any(|(key, child)| key.eq_ignore_ascii_case(wanted) || has_key(child, wanted)),
         Value::Sequence(items) => items.iter().any(|item| has_key(item, wanted)),
         _ => false,
     }
