@@ -14,8 +14,12 @@ mkdir "$work/tests"
 
 # One process for each test, because a test waits without a limit for a status.
 run_test() { # program, test
-  local log=$work/tests/$1.$2.log result=ok
-  as_admin timeout 90 "$LINKERD_BIN/policy-test/$1" --exact "$2" >"$log" 2>&1 && grep -q ' 1 passed' "$log" || result=FAILED
+  local log=$work/tests/$1.$2.log result=FAILED
+  for _ in {1..10}; do
+    as_admin timeout 90 "$LINKERD_BIN/policy-test/$1" --exact "$2" >"$log" 2>&1 && grep -q ' 1 passed' "$log" && result=ok
+    # The tests replace a route without a retry, which fails if its status was written in between.
+    grep -q 'the object has been modified' "$log" || break
+  done
   echo "$result $1::$2" | tee -a "$work/results"
 }
 

@@ -4,7 +4,7 @@
 use std::net::SocketAddr;
 
 use linkerd2_proxy_api::destination::WeightedAddr;
-use linkerd2_proxy_api::meta::Metadata;
+use linkerd2_proxy_api::meta::{Metadata, metadata};
 use linkerd2_proxy_api::outbound::backend::{
     BalanceP2c, EndpointDiscovery, Kind, balance_p2c, endpoint_discovery,
 };
@@ -70,7 +70,15 @@ pub(super) fn resolve(
             u16::try_from(destination.port).unwrap_or_default(),
         );
         if host.ends_with(EGRESS_SUFFIX) {
-            return Ok(parent.backend.clone());
+            // As in Linkerd, the backend's port only labels the metrics.
+            let mut backend = parent.backend.clone();
+            if let Some(Metadata {
+                kind: Some(metadata::Kind::Resource(network)),
+            }) = &mut backend.metadata
+            {
+                network.port = port.into();
+            }
+            return Ok(backend);
         }
         let target = parent.index.linkerd_service_target(host, port);
         let service = target
