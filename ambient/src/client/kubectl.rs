@@ -424,9 +424,11 @@ fn lab_kubectl(lab: &str) -> Command {
 
 /// Per API request; `kubectl wait` has its own timeout.
 const REQUEST_TIMEOUT: &str = "--request-timeout=10s";
-const APPLY: [&str; 6] = [
+const APPLY: [&str; 7] = [
     "apply",
     "--server-side",
+    // The server validates anyway, and a busy one takes too long to send its schema.
+    "--validate=false",
     "--field-manager=ambient",
     "--filename=-",
     "--output=json",

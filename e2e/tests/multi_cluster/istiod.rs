@@ -29,6 +29,16 @@ const VARIABLES: [&str; 8] = [
     "PILOT_ENABLE_GATEWAY_API_DEPLOYMENT_CONTROLLER=false",
 ];
 
+/// istiod shares no Service without this setting, which Istio's ambient profile installs.
+const MESH_CONFIG: &str = "
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: istio, namespace: istio-system}
+data:
+  mesh: |
+    serviceScopeConfigs: [{servicesSelector: {matchLabels: {istio.io/global: 'true'}}, scope: GLOBAL}]
+";
+
 /// The running istiod, in the place of the second cluster's control plane.
 struct Istiod(Child);
 
@@ -48,6 +58,7 @@ impl Istiod {
             .arg(format!("--lab={}", lab.name()))
             .output()?;
         ensure!(link.status.success(), "{link:?}");
+        lab.in_cluster(ISTIO).apply(MESH_CONFIG)?;
         lab.keep_down(ISTIO.daemon())?;
 
         let log = File::create(state.log("istiod"))?;
