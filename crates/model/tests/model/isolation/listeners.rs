@@ -644,7 +644,7 @@ fn a_namespace_opens_a_limited_number_of_ports_at_anothers_gateway() {
 fn a_server_whose_client_names_have_no_value_is_refused() {
     let Setup { mut objects, .. } = server_setup("MUTUAL");
     objects[1]["spec"]["servers"][1]["tls"]["subjectAltNames"] = Value::Null;
-    let findings = cluster(&[], &objects).findings(kinds::Kind::IstioGateway, "shop/servers");
+    let findings = cluster(&[], &objects).findings(Kind::IstioGateway, "shop/servers");
     assert!(
         findings.contains("every certificate of the CA"),
         "{findings}"
