@@ -53,6 +53,8 @@ struct Arguments {
     #[arg(long)]
     overwrite: Option<String>,
     #[arg(long)]
+    validate: Option<String>,
+    #[arg(long)]
     server_side: bool,
     #[arg(long)]
     minify: bool,
