@@ -29,7 +29,7 @@ fn load(env: &TestEnv, name: &str, action: &str) -> (PluginReference, wasm::Rese
         (data (i32.const 16) "user")
         (data (i32.const 32) "expr_create")
         (data (i32.const 48) "expr_evaluate")
-        (data (i32.const 64) "request.path.matches('a')")
+        (data (i32.const 64) "request.path.matches('a{300}')")
         (func (export "proxy_abi_version_0_2_1"))
         (func (export "proxy_on_memory_allocate") (param i32) (result i32) (i32.const 1024))
         (func (export "proxy_on_request_body") (param i32 i32 i32) (result i32) {action} (i32.const 0)))"#
@@ -112,7 +112,7 @@ async fn a_body_that_a_foreign_plugin_writes_counts_against_its_budget() {
 async fn only_a_foreign_plugin_has_a_limit_on_what_it_matches() {
     let mut env = TestEnv::new().await;
     let vip = env.add_service("app", &[application("app").await]);
-    let evaluate = "(drop (call $foreign (i32.const 32) (i32.const 11) (i32.const 64) (i32.const 25) (i32.const 4) (i32.const 8)))
+    let evaluate = "(drop (call $foreign (i32.const 32) (i32.const 11) (i32.const 64) (i32.const 30) (i32.const 4) (i32.const 8)))
         (if (call $foreign (i32.const 48) (i32.const 13) (i32.const 1024) (i32.const 4) (i32.const 4) (i32.const 8)) (then (call $deny)))";
     for (name, length, expected) in [
         ("a/1", 1_000, 200),

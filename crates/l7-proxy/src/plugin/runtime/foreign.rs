@@ -59,6 +59,8 @@ pub(super) struct ForeignFunctions {
     /// By token, each with its size.
     expressions: HashMap<u32, (Expression, usize)>,
     next_token: u32,
+    /// Set for a plugin of another namespace, because a callback's deadline cannot interrupt a search.
+    limits_searches: bool,
     declarations: HashMap<String, Declaration>,
     held_bytes: usize,
     /// The most that was ever held, which stays charged to the VM.
@@ -66,6 +68,13 @@ pub(super) struct ForeignFunctions {
 }
 
 impl ForeignFunctions {
+    pub(super) fn new(plugin: &wasm::Plugin) -> Self {
+        Self {
+            limits_searches: plugin.reservation().has_budget(),
+            ..Self::default()
+        }
+    }
+
     pub(super) fn call(
         &mut self,
         mut call: ForeignCall<'_>,
@@ -106,8 +115,13 @@ impl ForeignFunctions {
             }
             b"expr_evaluate" => {
                 let (expression, _) = self.expressions.get(&token()?).ok_or(Status::NotFound)?;
-                // A callback's deadline cannot interrupt a search.
-                let Ok(value) = l7_rules::limit_searches(|| expression.eval(attributes)) else {
+                let evaluate = || expression.eval(attributes);
+                let evaluated = if self.limits_searches {
+                    l7_rules::limit_searches(evaluate)
+                } else {
+                    Ok(evaluate())
+                };
+                let Ok(value) = evaluated else {
                     unknown.report("function", b"expr_evaluate beyond its limit for matches()");
                     return Err(Status::InternalFailure);
                 };

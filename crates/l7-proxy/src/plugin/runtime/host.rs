@@ -76,7 +76,7 @@ impl ProxyHost {
             environment,
             streams: HashMap::default(),
             lent: Bytes::new(),
-            foreign: ForeignFunctions::default(),
+            foreign: ForeignFunctions::new(plugin),
             unknown,
             memory: plugin.reservation(),
             tick_period: watch::Sender::new(None),
