@@ -58,6 +58,8 @@ fn reference_policy(env: &TestEnv, service: &str) -> u16 {
     let uid = format!("c//Pod/shop/{service}-0");
     let mut pod = (**env.state.read().mesh.workload(&uid).unwrap()).clone();
     pod.authorization_policies = vec![format!("shop/{NAME}").into()];
+    // A mesh pod that the test can reach without a ztunnel.
+    pod.native_tunnel = true;
     let port = pod.services[0].ports.target(80).unwrap();
     env.state.update_mesh(|mesh| mesh.upsert_workload(pod));
     port

@@ -547,7 +547,7 @@ spec:
 #[tokio::test]
 async fn proxies_find_the_egress_network_that_linkerd_would() {
     let networks = [
-        egress_network("linkerd-egress", "all", "Deny", "null"),
+        egress_network("linkerd-egress", "all", "Deny", "null").replace(", networks: null", ""),
         egress_network(
             "linkerd-egress",
             "one",

@@ -122,7 +122,7 @@ fn oversized_inputs() -> Vec<(Kind, &'static str, Vec<Value>)> {
     let listeners = |set: usize| {
         times(
             64,
-            move |n| json!({"name": format!("l{n}"), "port": 1000 + set * 64 + n, "protocol": "HTTP"}),
+            move |n| json!({"name": format!("l{n}"), "port": 1000 + n, "hostname": format!("s{set}.example"), "protocol": "HTTP"}),
         )
     };
     let set = |name: &str, position| {
