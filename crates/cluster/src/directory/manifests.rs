@@ -14,6 +14,7 @@
 mod file;
 #[cfg(test)]
 mod format_v2;
+mod hold;
 mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -26,6 +27,7 @@ use kinds::diagnostic::{self, Diagnostic, Severity};
 use kinds::{Batch, Events, Fingerprint, ObjectKey, PackedObject};
 
 use file::{ManifestFile, duplicate_problem};
+use hold::Holds;
 use kinds::parse::decode_text;
 use snapshot::Precedence;
 pub(crate) use snapshot::SnapshotStore;
@@ -308,8 +310,20 @@ impl ManifestStore {
         self.restore_precedence();
         let mut events = Events::default();
         let mut applied = Events::default();
+        let holds = Holds::of(&self.files);
+        let mut held = Vec::new();
         for key in std::mem::take(&mut self.dirty) {
-            match self.effective(&key) {
+            let effective = self.effective(&key);
+            if let Some(state) = self.objects.get(&key)
+                && let Some(problem) = holds.problem(&key, state.sources.first())
+                && state.published != effective.as_ref().map(PackedObject::fingerprint)
+            {
+                held.push(problem);
+                self.dirty.insert(key);
+                continue;
+            }
+
+            match effective {
                 None => {
                     self.merge_problems.remove(&*key);
                     let state = self.objects.remove(&key);
@@ -329,9 +343,12 @@ impl ManifestStore {
         }
         events.append(applied);
         self.save();
-        let incomplete =
-            std::mem::take(&mut self.unlisted) || self.files.values().any(|file| file.incomplete);
-        let problems = self.problems();
+        let incomplete = std::mem::take(&mut self.unlisted)
+            || self
+                .files
+                .values()
+                .any(|file| file.incomplete || !file.lost_guards.is_empty());
+        let problems = self.problems(held);
         let current = Some((problems.clone(), incomplete));
         if events.is_empty() && self.published_problems == current {
             return None;
@@ -444,8 +461,9 @@ impl ManifestStore {
         Some(effective)
     }
 
-    fn problems(&self) -> Vec<Diagnostic> {
+    fn problems(&self, held: Vec<Diagnostic>) -> Vec<Diagnostic> {
         let mut problems = self.directory_problems.clone();
+        problems.extend(held);
         problems.extend(self.save_problem.clone());
         for key in &self.duplicates {
             problems.extend(self.duplicate_problems(key));

@@ -10,7 +10,9 @@ use xxhash_rust::xxh64::xxh64;
 
 use super::FileContents;
 use kinds::diagnostic::{Diagnostic, Severity};
-use kinds::parse::{self, Finding, Format, MAX_COPIED_BYTES, ParsedItem, SecurityImpact};
+use kinds::parse::{
+    self, BrokenDocument, Finding, Format, MAX_COPIED_BYTES, ParsedItem, SecurityImpact,
+};
 use kinds::{Kind, ObjectKey, PackedObject};
 
 /// Problems beyond these are counted, not listed.
@@ -32,6 +34,8 @@ pub(super) struct ManifestFile {
     pub(super) incomplete: bool,
     /// Whether a part of unknown scope is invalid.
     pub(super) unknown_scope: bool,
+    /// The namespace of each [`BrokenDocument::Guard`] without a valid version, and `None` for one without a name.
+    pub(super) lost_guards: Box<[Option<String>]>,
     /// If any part was rejected, a hash of the contents. It identifies the file after a move.
     pub(super) invalid_contents: Option<u64>,
 }
@@ -117,6 +121,7 @@ impl ManifestFile {
             parsed: HashMap::new(),
             alias_budget: MAX_COPIED_BYTES,
             placeholders: Vec::new(),
+            lost_guards: Vec::new(),
             unknown_scope: false,
             path,
             problems: Vec::new(),
@@ -191,6 +196,12 @@ impl ManifestFile {
             objects: objects.into_iter().collect(),
             problems,
             parsed: self.parsed.clone(),
+            lost_guards: if is_moved {
+                &removed.lost_guards
+            } else {
+                &self.lost_guards
+            }
+            .clone(),
             incomplete: self.incomplete && !has_valid_version,
             ..*self
         }
@@ -233,6 +244,7 @@ struct FileParser<'a> {
     parsed: HashMap<u64, ParsedDocument>,
     alias_budget: usize,
     placeholders: Vec<(ObjectKey, Definition)>,
+    lost_guards: Vec<Option<String>>,
     unknown_scope: bool,
     path: &'a Path,
     problems: Vec<Diagnostic>,
@@ -280,7 +292,7 @@ impl FileParser<'_> {
             // The document may hold more than its header says.
             SecurityImpact::Unknown => {
                 self.unknown_scope = true;
-                document.and_then(parse::placeholder_from_header)
+                document.and_then(|text| self.record_broken(text))
             }
         };
         if let Some((key, object)) = placeholder {
@@ -291,6 +303,21 @@ impl FileParser<'_> {
             };
             self.placeholders.push((key, placeholder));
         }
+    }
+
+    /// Returns the placeholder of a security resource.
+    fn record_broken(&mut self, text: &str) -> Option<(ObjectKey, PackedObject)> {
+        match BrokenDocument::identify(text) {
+            BrokenDocument::Policy(key, placeholder) => return Some((key, placeholder)),
+            BrokenDocument::Guard(key) if self.old.definition(&key).is_none() => {
+                self.lost_guards.push(key.namespace)
+            }
+            BrokenDocument::UnnamedGuard if self.old.last_valid().next().is_none() => {
+                self.lost_guards.push(None)
+            }
+            _ => {}
+        }
+        None
     }
 
     /// Parses a document, or returns the cached result.
@@ -360,6 +387,7 @@ impl FileParser<'_> {
             parsed,
             incomplete: self.unknown_scope && self.old.last_valid().next().is_none(),
             unknown_scope: self.unknown_scope,
+            lost_guards: self.lost_guards.into(),
             invalid_contents: None,
         }
     }

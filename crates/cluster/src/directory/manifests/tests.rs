@@ -421,3 +421,75 @@ proptest! {
         prop_assert!(!batch.iter().any(|line| line.starts_with(['-', '+', '!'])), "{:?}", batch);
     }
 }
+
+fn istio_object(kind: &str, namespace: &str, name: &str, spec: &str) -> String {
+    format!(
+        "apiVersion: networking.istio.io/v1\nkind: {kind}\nmetadata: {{name: {name}, namespace: {namespace}}}\nspec: {spec}\n"
+    )
+}
+
+fn tls_rule() -> String {
+    istio_object(
+        "DestinationRule",
+        "shop",
+        "rule",
+        "{host: a.example, trafficPolicy: {tls: {mode: SIMPLE}}}",
+    )
+}
+
+fn entry(namespace: &str) -> String {
+    istio_object("ServiceEntry", namespace, namespace, "{hosts: [a.example]}")
+}
+
+fn events(mut batch: Vec<String>) -> Vec<String> {
+    batch.retain(|line| !line.starts_with('!'));
+    batch.sort();
+    batch
+}
+
+#[test]
+fn routing_changes_wait_for_an_unreadable_tls_rule_of_their_namespace() {
+    let mut fixture = Fixture::new();
+    fixture.read("rule.yaml", &tls_rule().replace("}}}", "}}"));
+    fixture
+        .read("shop.yaml", &entry("shop"))
+        .read("other.yaml", &entry("other"));
+
+    let batch = fixture.batch();
+    assert!(
+        batch
+            .iter()
+            .any(|line| line.contains("shop/shop") && line.contains("not applied")),
+        "{batch:?}"
+    );
+    assert_eq!(events(batch), ["+other="]);
+    assert_eq!(fixture.batch(), ["nothing"]);
+    assert_eq!(
+        events(fixture.read("rule.yaml", &tls_rule()).batch()),
+        ["+rule=", "+shop="]
+    );
+}
+
+#[test]
+fn a_tls_rule_that_moves_into_an_unreadable_file_stays() {
+    let mut fixture = Fixture::new();
+    fixture.read("old.yaml", &tls_rule()).batch();
+
+    fixture
+        .remove("old.yaml")
+        .read("new.yaml", &tls_rule().replace("}}}", "}}"));
+    assert_eq!(events(fixture.batch()), [""; 0]);
+    assert_eq!(fixture.remove("new.yaml").batch(), ["-rule"]);
+}
+
+#[test]
+fn a_tls_rule_without_a_readable_name_holds_only_its_own_file() {
+    let broken = tls_rule().replace("shop}", "shop");
+    let mut fixture = Fixture::new();
+    fixture.read("shop.yaml", &format!("{}---\n{broken}", entry("shop")));
+
+    assert_eq!(
+        events(fixture.read("other.yaml", &entry("other")).batch()),
+        ["+other="]
+    );
+}
