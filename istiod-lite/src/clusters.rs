@@ -37,7 +37,7 @@ use self::stored::Restored;
 use crate::config::Config;
 use crate::controllers::istiod_detector::IstiodDetector;
 use crate::controllers::jwks::JwksFetcher;
-use crate::controllers::status::{CONCURRENT_STATUS_WRITES, StatusQueue, StatusSink};
+use crate::controllers::status::{Pace, StatusQueue, StatusSink};
 use crate::inputs::exchange::CopyExchange;
 use crate::inputs::{Input, UnknownInputs};
 use crate::modules::Modules;
@@ -137,8 +137,9 @@ impl Controller {
         ready: ReadyHandle,
         drain: DrainSignal,
     ) -> oneshot::Receiver<OutdatedStartup> {
-        // Status files of different objects share directories, which a concurrent removal could delete.
-        let concurrency = client.as_ref().map_or(1, |_| CONCURRENT_STATUS_WRITES);
+        let pace = client
+            .as_ref()
+            .map_or(Pace::DIRECTORY, |_| Pace::API_SERVER);
         let controller = Self {
             source: sources.own,
             remotes: sources.remotes,
@@ -166,8 +167,7 @@ impl Controller {
         });
         task::spawn("status writer", async move {
             synced.notified().await;
-            sink.run(state.index, state.status_queue, concurrency, drain)
-                .await;
+            sink.run(state.index, state.status_queue, pace, drain).await;
         });
         failed
     }

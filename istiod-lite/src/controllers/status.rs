@@ -21,11 +21,32 @@ use crate::controllers::leader::Leadership;
 
 /// Status updates are computed in chunks of this many objects, so that the index is locked only briefly.
 const STATUS_CHUNK: usize = 16;
-/// How many chunks are written to an API server at the same time.
-pub(crate) const CONCURRENT_STATUS_WRITES: usize = 4;
 /// Retry interval for status updates that could not be written, for example on a full disk or while another replica is
 /// the leader.
 const STATUS_RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+/// How fast status is written.
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Pace {
+    /// How many chunks are written at the same time.
+    concurrency: usize,
+    /// The wait before each round of writes.
+    delay: Duration,
+}
+
+impl Pace {
+    /// A write changes the `resourceVersion`. With the delay, a client that edits an object several times in a row gets no
+    /// conflict, and causes one write.
+    pub(crate) const API_SERVER: Self = Self {
+        concurrency: 4,
+        delay: Duration::from_millis(250),
+    };
+    /// Status files of different objects share directories, which a concurrent removal could delete.
+    pub(crate) const DIRECTORY: Self = Self {
+        concurrency: 1,
+        delay: Duration::ZERO,
+    };
+}
 
 /// Work queue of objects whose status may need an update.
 #[derive(Debug, Default)]
@@ -51,12 +72,12 @@ pub(crate) struct StatusSink {
 }
 
 impl StatusSink {
-    /// Writes the status of the queued objects until the drain, at most `concurrency` chunks at a time.
+    /// Writes the status of the queued objects until the drain.
     pub(crate) async fn run(
         self,
         index: Arc<RwLock<Index>>,
         queue: Arc<StatusQueue>,
-        concurrency: usize,
+        pace: Pace,
         drain: DrainSignal,
     ) {
         let Self { writer, leadership } = self;
@@ -71,7 +92,7 @@ impl StatusSink {
         let mut failed = BTreeSet::new();
         loop {
             tokio::select! {
-                () = queue.notify.notified() => {}
+                () = queue.notify.notified() => tokio::time::sleep(pace.delay).await,
                 () = tokio::time::sleep(STATUS_RETRY_INTERVAL), if !failed.is_empty() => {}
                 () = drain.requested() => return,
             }
@@ -95,7 +116,7 @@ impl StatusSink {
                 })
             };
             let chunks = stream::iter(objects).chunks(STATUS_CHUNK);
-            let mut results = chunks.map(write).buffer_unordered(concurrency);
+            let mut results = chunks.map(write).buffer_unordered(pace.concurrency);
             while let Some(result) = results.next().await {
                 // The runtime reports a panic in there; the next change retries.
                 failed.append(&mut result.unwrap_or_default());
