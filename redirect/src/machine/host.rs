@@ -38,6 +38,10 @@ pub(super) enum Conflict {
         "the chain {0} refuses outbound traffic by default; it must accept the destinations 127.0.0.1 and ::1, where captured traffic goes first"
     )]
     ClosedOutput(String),
+    #[error(
+        "net.ipv4.conf.all.src_valid_mark is 1, so the kernel would drop a container's replies to captured connections; set it to 0, or list the published ports in EXCLUDE_INBOUND_PORTS"
+    )]
+    MarkedSourceCheck,
 }
 
 #[derive(Debug)]
@@ -144,6 +148,9 @@ fn published_port_conflicts(tables: &[Table]) -> Vec<Conflict> {
 
     // Docker's own chains and its policy refuse only what is not published. It can publish a port at any time.
     let has_published_ports = translations(tables, libc::NF_INET_PRE_ROUTING) > 0;
+    if has_published_ports && checks_sources_with_marks() {
+        conflicts.push(Conflict::MarkedSourceCheck);
+    }
     let mut forward = chains(tables, libc::NF_INET_FORWARD);
     let refusing = forward.find(|found| {
         let refuses = found.count(&Effect::Refuse) > 0;
@@ -160,6 +167,12 @@ fn published_port_conflicts(tables: &[Table]) -> Vec<Conflict> {
     });
     conflicts.extend(refusing.map(|found| Conflict::ForwardRules(found.to_string())));
     conflicts
+}
+
+/// With the mark of a reply, the lookup of its source finds the route that makes every address local.
+fn checks_sources_with_marks() -> bool {
+    std::fs::read_to_string("/proc/sys/net/ipv4/conf/all/src_valid_mark")
+        .is_ok_and(|value| value.trim() == "1")
 }
 
 /// The output chains see a captured connection twice: on its way to ztunnel, and then as ztunnel's own.

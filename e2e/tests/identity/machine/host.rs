@@ -169,6 +169,10 @@ fn reports_conflicting_rules(redirect: &str) -> Result<()> {
             "rules for users",
         ),
         (OUTPUT, "rules for users"),
+        (
+            "echo 1 >/proc/sys/net/ipv4/conf/all/src_valid_mark",
+            "src_valid_mark is 1",
+        ),
         ("$T -P OUTPUT DROP", "by default"),
         ("$T -A OUTPUT -j REJECT", "by default"),
     ] {
