@@ -444,24 +444,6 @@ impl Kind {
             || self.group() == crate::linkerd::POLICY_GROUP
     }
 
-    /// Whether the kind adds hosts, listeners or routes, or says how their backends are reached.
-    pub fn directs_traffic(self) -> bool {
-        matches!(
-            self,
-            Self::Gateway
-                | Self::ListenerSet
-                | Self::IstioGateway
-                | Self::HTTPRoute
-                | Self::GRPCRoute
-                | Self::TLSRoute
-                | Self::TCPRoute
-                | Self::VirtualService
-                | Self::ServiceEntry
-                | Self::DestinationRule
-                | Self::BackendTLSPolicy
-        )
-    }
-
     /// Whether the kind runs a plugin, which may restrict access.
     pub(crate) fn is_plugin(self) -> bool {
         matches!(self, Self::WasmPlugin | Self::TrafficExtension)

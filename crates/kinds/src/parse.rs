@@ -30,7 +30,7 @@ use crate::tree::{self, DecodeError, Documents, Node, Step, SyntaxError, Value, 
 pub use crate::tree::MAX_COPIED_BYTES;
 pub use embedded::check_yaml;
 pub use encoding::{decode_text, detect_format, format_by_extension};
-pub use header::BrokenDocument;
+pub use header::{may_protect_routes, placeholder_from_header};
 use known::KindSupport;
 use names::key_of;
 pub use names::{check_label, check_subdomain};

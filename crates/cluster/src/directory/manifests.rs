@@ -14,7 +14,6 @@
 mod file;
 #[cfg(test)]
 mod format_v2;
-mod hold;
 mod snapshot;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -27,7 +26,6 @@ use kinds::diagnostic::{self, Diagnostic, Severity};
 use kinds::{Batch, Events, Fingerprint, ObjectKey, PackedObject};
 
 use file::{ManifestFile, duplicate_problem};
-use hold::Holds;
 use kinds::parse::decode_text;
 use snapshot::Precedence;
 pub(crate) use snapshot::SnapshotStore;
@@ -58,7 +56,7 @@ pub(crate) struct ManifestStore {
     precedence_restored: bool,
     /// The files that were removed since the last commit.
     removed: Vec<ManifestFile>,
-    /// The files that got an invalid part of unknown scope since the last commit.
+    /// The files that got an invalid part of unknown scope, or were refused, since the last commit.
     newly_unreadable: Vec<Arc<Path>>,
     /// Files whose snapshot is out of date.
     unsaved: BTreeSet<Arc<Path>>,
@@ -177,7 +175,7 @@ impl ManifestStore {
         {
             new = ManifestFile::read(&path, contents, &ManifestFile::restored(objects));
         }
-        if new.unknown_scope && !old.unknown_scope {
+        if new.unknown_scope && !old.unknown_scope || new.is_refused && !old.is_refused {
             self.newly_unreadable.push(Arc::clone(&path));
         }
         self.unsaved.insert(Arc::clone(&path));
@@ -310,20 +308,8 @@ impl ManifestStore {
         self.restore_precedence();
         let mut events = Events::default();
         let mut applied = Events::default();
-        let holds = Holds::of(&self.files);
-        let mut held = Vec::new();
         for key in std::mem::take(&mut self.dirty) {
-            let effective = self.effective(&key);
-            if let Some(state) = self.objects.get(&key)
-                && let Some(problem) = holds.problem(&key, state.sources.first())
-                && state.published != effective.as_ref().map(PackedObject::fingerprint)
-            {
-                held.push(problem);
-                self.dirty.insert(key);
-                continue;
-            }
-
-            match effective {
+            match self.effective(&key) {
                 None => {
                     self.merge_problems.remove(&*key);
                     let state = self.objects.remove(&key);
@@ -343,12 +329,9 @@ impl ManifestStore {
         }
         events.append(applied);
         self.save();
-        let incomplete = std::mem::take(&mut self.unlisted)
-            || self
-                .files
-                .values()
-                .any(|file| file.incomplete || !file.lost_guards.is_empty());
-        let problems = self.problems(held);
+        let incomplete =
+            std::mem::take(&mut self.unlisted) || self.files.values().any(|file| file.incomplete);
+        let problems = self.problems();
         let current = Some((problems.clone(), incomplete));
         if events.is_empty() && self.published_problems == current {
             return None;
@@ -461,9 +444,8 @@ impl ManifestStore {
         Some(effective)
     }
 
-    fn problems(&self, held: Vec<Diagnostic>) -> Vec<Diagnostic> {
+    fn problems(&self) -> Vec<Diagnostic> {
         let mut problems = self.directory_problems.clone();
-        problems.extend(held);
         problems.extend(self.save_problem.clone());
         for key in &self.duplicates {
             problems.extend(self.duplicate_problems(key));

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Identifies the object in a YAML document with a syntax error, so that its absence opens nothing.
+//! Identifies the object in a YAML document that cannot be read, so that its absence opens nothing.
 
 use super::known::{KindSupport, classify};
 use super::names::key_of;
@@ -10,32 +10,9 @@ use crate::tree::{self, DecodeError};
 
 const HEADER_KEYS: [&str; 3] = ["apiVersion:", "kind:", "metadata:"];
 
-/// What the `apiVersion`, `kind` and `metadata` of a document with a syntax error say, when read on their own.
-#[derive(Debug)]
-pub enum BrokenDocument {
-    /// A security resource, with its placeholder.
-    Policy(ObjectKey, PackedObject),
-    /// A route, listener or traffic policy that may require external authorization, client certificates or TLS. It has
-    /// no placeholder, because its hosts are unknown.
-    Guard(ObjectKey),
-    /// Such an object may be in the text, but has no readable name.
-    UnnamedGuard,
-    /// Anything else.
-    Other,
-}
-
-impl BrokenDocument {
-    pub fn identify(text: &str) -> Self {
-        let lowercase = text.to_ascii_lowercase();
-        let may_guard = lowercase.contains("tls") || lowercase.contains("externalauth");
-        match from_header(text) {
-            Some(Self::Guard(_)) | None if !may_guard => Self::Other,
-            found => found.unwrap_or(Self::UnnamedGuard),
-        }
-    }
-}
-
-fn from_header(text: &str) -> Option<BrokenDocument> {
+/// The placeholder of the security resource that the document's `apiVersion`, `kind` and `metadata` name, if these
+/// can be read on their own.
+pub fn placeholder_from_header(text: &str) -> Option<(ObjectKey, PackedObject)> {
     let mut is_in_header = false;
     let header_lines = text.split_inclusive('\n').filter(|line| {
         if !line.starts_with([' ', '\t', '\r', '\n', '#']) {
@@ -51,14 +28,22 @@ fn from_header(text: &str) -> Option<BrokenDocument> {
     let (KindSupport::Supported(kind) | KindSupport::UnknownVersion(kind)) =
         classify(api_version, name)
     else {
-        return Some(BrokenDocument::Other);
+        return None;
     };
 
     let failure = DecodeError::at(node, &["spec"], "is in a document that cannot be read");
-    let key = key_of(node, kind).ok()?;
-    Some(match SecurityImpact::assess(node, kind, &failure) {
-        SecurityImpact::Policy(placeholder) => BrokenDocument::Policy(key, placeholder),
-        _ if kind.directs_traffic() => BrokenDocument::Guard(key),
-        _ => BrokenDocument::Other,
-    })
+    match SecurityImpact::assess(node, kind, &failure) {
+        SecurityImpact::Policy(placeholder) => Some((key_of(node, kind).ok()?, placeholder)),
+        SecurityImpact::None | SecurityImpact::Unknown => None,
+    }
+}
+
+/// Whether a document may require TLS origination, client certificates or external authorization for traffic that other
+/// objects route. This reads only words, so it cannot say for which hosts.
+pub fn may_protect_routes(text: &str) -> bool {
+    let text = text.to_ascii_lowercase();
+    let mentions = |words: &[&str]| words.iter().any(|word| text.contains(word));
+    mentions(&["externalauth", "backendtlspolicy"])
+        || mentions(&["tls"])
+            && mentions(&["destinationrule", "trafficpolicy", "servers", "listeners"])
 }

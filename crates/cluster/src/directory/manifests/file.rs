@@ -10,16 +10,26 @@ use xxhash_rust::xxh64::xxh64;
 
 use super::FileContents;
 use kinds::diagnostic::{Diagnostic, Severity};
-use kinds::parse::{
-    self, BrokenDocument, Finding, Format, MAX_COPIED_BYTES, ParsedItem, SecurityImpact,
-};
+use kinds::parse::{self, Finding, Format, MAX_COPIED_BYTES, ParsedItem, SecurityImpact};
 use kinds::{Kind, ObjectKey, PackedObject};
 
 /// Problems beyond these are counted, not listed.
 pub(super) const MAX_PROBLEMS_PER_FILE: usize = 100;
 
+/// The kinds that can require TLS, client certificates or external authorization for the routes of other objects.
+const PROTECTING_KINDS: [Kind; 6] = [
+    Kind::BackendTLSPolicy,
+    Kind::DestinationRule,
+    Kind::Gateway,
+    Kind::HTTPRoute,
+    Kind::IstioGateway,
+    Kind::ListenerSet,
+];
+
 const KEEPS_OBJECTS: &str = "keeping the file's previous objects";
 const NO_VALID_VERSION: &str = "the file has no previous valid version";
+const REFUSED: &str = "of this file, only new policies and plugins are applied until it is fixed: \
+                       the document that cannot be read may require TLS or authorization for its other objects";
 
 /// The parsed state of one file. There are many files and most hold one object, so it uses exactly sized, sorted
 /// slices.
@@ -34,8 +44,8 @@ pub(super) struct ManifestFile {
     pub(super) incomplete: bool,
     /// Whether a part of unknown scope is invalid.
     pub(super) unknown_scope: bool,
-    /// The namespace of each [`BrokenDocument::Guard`] without a valid version, and `None` for one without a name.
-    pub(super) lost_guards: Box<[Option<String>]>,
+    /// Whether the whole file keeps its previous objects, because an invalid part may protect the others.
+    pub(super) is_refused: bool,
     /// If any part was rejected, a hash of the contents. It identifies the file after a move.
     pub(super) invalid_contents: Option<u64>,
 }
@@ -121,8 +131,8 @@ impl ManifestFile {
             parsed: HashMap::new(),
             alias_budget: MAX_COPIED_BYTES,
             placeholders: Vec::new(),
-            lost_guards: Vec::new(),
             unknown_scope: false,
+            is_refused: false,
             path,
             problems: Vec::new(),
             omitted_problems: 0,
@@ -175,12 +185,13 @@ impl ManifestFile {
     }
 
     /// This invalid file with the last valid objects of a removed one, which it may replace. A file with other contents
-    /// may be unrelated, so it gets only the security resources, and they do not count as its valid version.
+    /// may be unrelated, so it gets only the security resources, and they do not count as its valid version. A refused
+    /// file gets all objects, because its own are not applied.
     pub(super) fn inheriting(&self, removed: &Self, is_lost: impl Fn(&ObjectKey) -> bool) -> Self {
         let is_moved = self.invalid_contents == removed.invalid_contents;
         let mut objects: BTreeMap<_, _> = self.objects.iter().cloned().collect();
         for (key, definition) in removed.definitions() {
-            if is_lost(key) && (is_moved || key.kind.restricts_access()) {
+            if is_lost(key) && (is_moved || self.is_refused || key.kind.restricts_access()) {
                 objects.insert(Arc::clone(key), definition.clone());
             }
         }
@@ -196,12 +207,6 @@ impl ManifestFile {
             objects: objects.into_iter().collect(),
             problems,
             parsed: self.parsed.clone(),
-            lost_guards: if is_moved {
-                &removed.lost_guards
-            } else {
-                &self.lost_guards
-            }
-            .clone(),
             incomplete: self.incomplete && !has_valid_version,
             ..*self
         }
@@ -244,8 +249,8 @@ struct FileParser<'a> {
     parsed: HashMap<u64, ParsedDocument>,
     alias_budget: usize,
     placeholders: Vec<(ObjectKey, Definition)>,
-    lost_guards: Vec<Option<String>>,
     unknown_scope: bool,
+    is_refused: bool,
     path: &'a Path,
     problems: Vec<Diagnostic>,
     omitted_problems: usize,
@@ -259,6 +264,7 @@ impl FileParser<'_> {
         for document in parse::split_documents(text, format) {
             let items = self.parse(document.text, format);
             let whole_document = (items.len() == 1).then_some(document.text);
+            let mut is_open = false;
             for item in items.iter() {
                 match item {
                     PackedItem::Object { line, key, object } => {
@@ -271,16 +277,49 @@ impl FileParser<'_> {
                         if finding.severity == Severity::Error {
                             unattributed |= finding.object.is_none();
                             retained.extend(finding.object.clone());
+                            is_open |= self.may_leave_routes_open(finding);
                         }
                         self.record_impact(finding, whole_document);
                     }
                 }
             }
+            self.is_refused |= is_open && parse::may_protect_routes(document.text);
         }
-        if unattributed {
+
+        if self.is_refused {
+            self.drop_changes();
+        }
+        if unattributed || self.is_refused {
             Retained::All
         } else {
             Retained::Only(retained)
+        }
+    }
+
+    /// False if a placeholder closes the invalid object's hosts. A previous version may lack what this one adds.
+    fn may_leave_routes_open(&self, finding: &Finding) -> bool {
+        let Some(key) = &finding.object else {
+            return true;
+        };
+        let has_placeholder = matches!(finding.impact, SecurityImpact::Policy(_))
+            && self
+                .old
+                .definition(key)
+                .is_none_or(|previous| previous.is_placeholder);
+        PROTECTING_KINDS.contains(&key.kind) && !has_placeholder
+    }
+
+    /// Drops all changes together: a route must not stay while its policy or its Service is renamed.
+    fn drop_changes(&mut self) {
+        let count = self.objects.len();
+        self.objects
+            .retain(|key, _| key.kind.restricts_access() && self.old.definition(key).is_none());
+        if self.objects.len() < count {
+            self.report(Diagnostic::new(
+                Severity::Warning,
+                self.path,
+                REFUSED.to_owned(),
+            ));
         }
     }
 
@@ -292,7 +331,7 @@ impl FileParser<'_> {
             // The document may hold more than its header says.
             SecurityImpact::Unknown => {
                 self.unknown_scope = true;
-                document.and_then(|text| self.record_broken(text))
+                document.and_then(parse::placeholder_from_header)
             }
         };
         if let Some((key, object)) = placeholder {
@@ -303,21 +342,6 @@ impl FileParser<'_> {
             };
             self.placeholders.push((key, placeholder));
         }
-    }
-
-    /// Returns the placeholder of a security resource.
-    fn record_broken(&mut self, text: &str) -> Option<(ObjectKey, PackedObject)> {
-        match BrokenDocument::identify(text) {
-            BrokenDocument::Policy(key, placeholder) => return Some((key, placeholder)),
-            BrokenDocument::Guard(key) if self.old.definition(&key).is_none() => {
-                self.lost_guards.push(key.namespace)
-            }
-            BrokenDocument::UnnamedGuard if self.old.last_valid().next().is_none() => {
-                self.lost_guards.push(None)
-            }
-            _ => {}
-        }
-        None
     }
 
     /// Parses a document, or returns the cached result.
@@ -387,7 +411,7 @@ impl FileParser<'_> {
             parsed,
             incomplete: self.unknown_scope && self.old.last_valid().next().is_none(),
             unknown_scope: self.unknown_scope,
-            lost_guards: self.lost_guards.into(),
+            is_refused: self.is_refused,
             invalid_contents: None,
         }
     }

@@ -447,49 +447,69 @@ fn events(mut batch: Vec<String>) -> Vec<String> {
     batch
 }
 
-#[test]
-fn routing_changes_wait_for_an_unreadable_tls_rule_of_their_namespace() {
-    let mut fixture = Fixture::new();
-    fixture.read("rule.yaml", &tls_rule().replace("}}}", "}}"));
-    fixture
-        .read("shop.yaml", &entry("shop"))
-        .read("other.yaml", &entry("other"));
+/// The TLS rule with each kind of mistake that hides its host or its name.
+fn broken_tls_rules() -> [String; 5] {
+    let rule = tls_rule();
+    [
+        rule.replace("}}}", "}}"),
+        rule.replace("shop}", "shop"),
+        rule.replace("name: rule", "name: x_TLS"),
+        format!("{}{rule}", pod("no-separator", "1")),
+        format!("apiVersion: v1\nkind: List\nitems:\n- {rule}"),
+    ]
+}
 
-    let batch = fixture.batch();
-    assert!(
-        batch
-            .iter()
-            .any(|line| line.contains("shop/shop") && line.contains("not applied")),
-        "{batch:?}"
-    );
-    assert_eq!(events(batch), ["+other="]);
-    assert_eq!(fixture.batch(), ["nothing"]);
-    assert_eq!(
-        events(fixture.read("rule.yaml", &tls_rule()).batch()),
-        ["+rule=", "+shop="]
-    );
+#[test]
+fn a_file_waits_for_its_unreadable_tls_rule() {
+    let file = |rule: &str| format!("{rule}---\n{}", entry("shop"));
+    for broken in broken_tls_rules() {
+        let mut fixture = Fixture::new();
+        fixture
+            .read("shop.yaml", &file(&broken))
+            .read("other.yaml", &entry("other"));
+
+        let batch = fixture.batch();
+        assert!(
+            batch.iter().any(|line| line.contains("until it is fixed")),
+            "{batch:?}"
+        );
+        assert_eq!(events(batch), ["+other="]);
+        assert_eq!(
+            events(fixture.read("shop.yaml", &file(&tls_rule())).batch()),
+            ["+rule=", "+shop="]
+        );
+    }
+}
+
+#[test]
+fn an_edit_that_adds_unreadable_tls_changes_nothing() {
+    let plain = istio_object("DestinationRule", "shop", "rule", "{host: a.example}");
+    let wrong_type = tls_rule().replace("SIMPLE", "SIMPLE, sni: [a]");
+    for broken in broken_tls_rules().into_iter().chain([wrong_type]) {
+        let mut fixture = Fixture::new();
+        fixture
+            .read(
+                "shop.yaml",
+                &[plain.clone(), pod("changed", "1"), pod("deleted", "1")].join("---\n"),
+            )
+            .batch();
+
+        fixture.read(
+            "shop.yaml",
+            &[broken.clone(), pod("changed", "2"), entry("shop")].join("---\n"),
+        );
+        assert_eq!(events(fixture.batch()), [""; 0], "{broken}");
+    }
 }
 
 #[test]
 fn a_tls_rule_that_moves_into_an_unreadable_file_stays() {
-    let mut fixture = Fixture::new();
-    fixture.read("old.yaml", &tls_rule()).batch();
+    for broken in broken_tls_rules() {
+        let mut fixture = Fixture::new();
+        fixture.read("old.yaml", &tls_rule()).batch();
 
-    fixture
-        .remove("old.yaml")
-        .read("new.yaml", &tls_rule().replace("}}}", "}}"));
-    assert_eq!(events(fixture.batch()), [""; 0]);
-    assert_eq!(fixture.remove("new.yaml").batch(), ["-rule"]);
-}
-
-#[test]
-fn a_tls_rule_without_a_readable_name_holds_only_its_own_file() {
-    let broken = tls_rule().replace("shop}", "shop");
-    let mut fixture = Fixture::new();
-    fixture.read("shop.yaml", &format!("{}---\n{broken}", entry("shop")));
-
-    assert_eq!(
-        events(fixture.read("other.yaml", &entry("other")).batch()),
-        ["+other="]
-    );
+        fixture.remove("old.yaml").read("new.yaml", &broken);
+        assert_eq!(events(fixture.batch()), [""; 0], "{broken}");
+        assert_eq!(fixture.remove("new.yaml").batch(), ["-rule"]);
+    }
 }
