@@ -32,6 +32,7 @@ const CT_MARK: u32 = 3;
 const CT_ZONE: u32 = 17;
 const IP_CT_DIR_ORIGINAL: u8 = 0;
 const CT_STATE_NEW: u32 = 1 << 3;
+const CT_STATE_UNTRACKED: u32 = 1 << 6;
 const IPS_SRC_NAT: u32 = 1 << 4;
 const FIB_RESULT_ADDRTYPE: u32 = 3;
 const FIB_DADDR: u32 = 1 << 1;
@@ -215,12 +216,13 @@ fn lower_match(condition: &Match, exprs: &mut Vec<Expression>) {
             bitwise(mark.mask, 0),
             compare(*op, mark.value.to_ne_bytes()),
         ]),
+        Match::UntrackedSyn => {
+            exprs.extend(match_ct_flag(CT_STATE, CT_STATE_UNTRACKED));
+            exprs.extend(match_syn());
+        }
         Match::Syn(tag) => {
-            exprs.extend(match_transport(Transport::Tcp));
+            exprs.extend(match_syn());
             exprs.extend([
-                payload(TRANSPORT_HEADER, TCP_FLAGS, 1),
-                bitwise_bytes([SYN | ACK], [0]),
-                compare(CmpOp::Eq, [SYN]),
                 payload(TRANSPORT_HEADER, TCP_ACKNOWLEDGMENT, 4),
                 compare(CmpOp::Eq, tag.acknowledgment.to_be_bytes()),
                 payload(TRANSPORT_HEADER, TCP_URGENT, 2),
@@ -346,6 +348,14 @@ fn nfproto(family: Family) -> u8 {
 
 fn match_ct_flag(key: u32, flag: u32) -> [Expression; 3] {
     [ct(key), bitwise(flag, 0), compare(CmpOp::Ne, [0; 4])]
+}
+
+fn match_syn() -> impl Iterator<Item = Expression> {
+    match_transport(Transport::Tcp).into_iter().chain([
+        payload(TRANSPORT_HEADER, TCP_FLAGS, 1),
+        bitwise_bytes([SYN | ACK], [0]),
+        compare(CmpOp::Eq, [SYN]),
+    ])
 }
 
 fn match_address(address: IpAddr, side: Side, op: CmpOp) -> impl Iterator<Item = Expression> {

@@ -31,29 +31,39 @@ pub struct Chain {
 #[derive(Debug, Default)]
 pub struct Rule {
     pub effect: Effect,
-    pub has_conditions: bool,
     /// Whether it depends on the sender's user, group or cgroup.
     pub matches_owner: bool,
+    /// Whether it sets the mark of the packet or the connection.
+    pub sets_mark: bool,
+    /// Whether it turns connection tracking off, or may set a zone.
+    pub changes_tracking: bool,
 }
 
 #[derive(Debug, Default, PartialEq, Eq)]
 pub enum Effect {
-    /// It drops or rejects.
+    /// It drops, rejects, or lets a program decide.
     Refuse,
     /// It changes the destination.
     Translate,
+    /// It changes the destination to the host itself.
+    Redirect,
     Jump(String),
+    /// It has a verdict map, and so may refuse or jump to any chain.
+    Unknown,
     #[default]
     Other,
 }
 
-impl Effect {
-    /// The effect of an extension of iptables.
-    pub fn of_target(name: &str) -> Self {
+impl Rule {
+    /// Adds what a target extension of iptables does.
+    pub fn add_target(&mut self, name: &str) {
         match name {
-            "REJECT" => Self::Refuse,
-            "DNAT" | "REDIRECT" | "NETMAP" => Self::Translate,
-            _ => Self::Other,
+            "REJECT" | "NFQUEUE" => self.effect = Effect::Refuse,
+            "DNAT" | "NETMAP" => self.effect = Effect::Translate,
+            "REDIRECT" | "TPROXY" => self.effect = Effect::Redirect,
+            "MARK" | "CONNMARK" | "HMARK" => self.sets_mark = true,
+            "NOTRACK" | "CT" => self.changes_tracking = true,
+            _ => {}
         }
     }
 }
@@ -62,7 +72,7 @@ impl Effect {
 pub const OWNER_MATCHES: [&str; 2] = ["owner", "cgroup"];
 
 impl Table {
-    /// The base chains of a hook, and those that their rules jump to. Verdict maps are not followed.
+    /// The base chains of a hook, and those that their rules may jump to.
     pub fn reachable(&self, hook: i32) -> Vec<(&String, &Chain)> {
         let mut pending = Vec::from_iter(
             self.chains
@@ -74,11 +84,14 @@ impl Table {
         while let Some((name, chain)) = pending.pop() {
             found.push((name, chain));
             for rule in &chain.rules {
-                if let Effect::Jump(target) = &rule.effect
-                    && seen.insert(target)
-                {
-                    pending.extend(self.chains.get_key_value(target));
-                }
+                let targets = match &rule.effect {
+                    Effect::Jump(target) => Vec::from_iter(self.chains.get_key_value(target)),
+                    Effect::Unknown => {
+                        Vec::from_iter(self.chains.iter().filter(|(_, chain)| chain.hook.is_none()))
+                    }
+                    _ => continue,
+                };
+                pending.extend(targets.into_iter().filter(|(name, _)| seen.insert(*name)));
             }
         }
         found
@@ -142,21 +155,36 @@ fn add_expression(rule: &mut Rule, expression: &IterableExprAttrs<'_>) -> Option
     ];
 
     let name = text(expression.get_name().ok()?);
-    rule.has_conditions |= matches!(&*name, "cmp" | "lookup" | "range" | "match" | "limit");
     match &*name {
-        "reject" => rule.effect = Effect::Refuse,
-        "nat" | "redir" => rule.effect = Effect::Translate,
+        "reject" | "queue" => rule.effect = Effect::Refuse,
+        "nat" => rule.effect = Effect::Translate,
+        "redir" | "tproxy" => rule.effect = Effect::Redirect,
+        "notrack" => rule.changes_tracking = true,
         "socket" => rule.matches_owner = true,
-        "meta" | "match" | "target" | "immediate" => match expression.get_data().ok()? {
+        "meta" | "ct" | "lookup" | "match" | "target" | "immediate" => match expression
+            .get_data()
+            .ok()?
+        {
+            ExprOps::Lookup(lookup)
+                if lookup.get_dreg().ok()?.cast_signed() == libc::NFT_REG_VERDICT =>
+            {
+                rule.effect = Effect::Unknown
+            }
+            // With a source register, these two write their key.
+            ExprOps::Ct(ct) if ct.get_sreg().is_ok() => match ct.get_key().ok()?.cast_signed() {
+                libc::NFT_CT_MARK => rule.sets_mark = true,
+                _ => rule.changes_tracking = true,
+            },
+            ExprOps::Meta(meta) if meta.get_sreg().is_ok() => {
+                rule.sets_mark |= meta.get_key().ok()?.cast_signed() == libc::NFT_META_MARK
+            }
             ExprOps::Meta(meta) => {
                 rule.matches_owner |= OWNER_KEYS.contains(&meta.get_key().ok()?.cast_signed())
             }
             ExprOps::Match(extension) => {
                 rule.matches_owner |= OWNER_MATCHES.contains(&&*text(extension.get_name().ok()?))
             }
-            ExprOps::Target(target) => {
-                rule.effect = Effect::of_target(&text(target.get_name().ok()?))
-            }
+            ExprOps::Target(target) => rule.add_target(&text(target.get_name().ok()?)),
             ExprOps::Immediate(immediate) => {
                 let verdict = immediate.get_data().ok()?.get_verdict().ok()?;
                 if let Ok(chain) = verdict.get_chain() {

@@ -122,6 +122,8 @@ pub enum Match {
     Syn(Tag),
     /// A TCP packet without the SYN flag.
     NoSyn,
+    /// The packet that opens a TCP connection which is exempt from connection tracking, and so from NAT.
+    UntrackedSyn,
     /// The packet did not arrive on the loopback interface.
     FromNetwork,
     /// The destination is an address of this host.
@@ -290,6 +292,7 @@ impl fmt::Display for Match {
             Self::ConnectionMark(op, Mark { value, mask }) => {
                 write!(f, "ct mark & {mask:#x} {}{value:#x}", equality(*op))
             }
+            Self::UntrackedSyn => f.write_str("ct state untracked tcp flags & (syn | ack) == syn"),
             Self::NoSyn => f.write_str("tcp flags & syn == 0"),
             Self::FromNetwork => f.write_str("iifname != \"lo\""),
             Self::LocalDestination => f.write_str("fib daddr type local"),

@@ -1,13 +1,22 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Reads what a machine already has that matters to the capture rules, in the calling thread's network namespace.
 
-use capture::contract::{CONNECTION_MARK, NAT_TABLE, ORIGINAL_SOURCE_MARK, PACKET_MARK};
+use std::collections::BTreeSet;
+use std::fs;
+
+use capture::contract::{
+    CONNECTION_MARK, MANGLE_TABLE, NAT_TABLE, ORIGINAL_SOURCE_MARK, PACKET_MARK, RAW_TABLE,
+};
 use capture::xtables;
+use libc::{
+    NF_INET_FORWARD as FORWARD, NF_INET_LOCAL_IN as INPUT, NF_INET_LOCAL_OUT as OUTPUT,
+    NF_INET_POST_ROUTING as POSTROUTING, NF_INET_PRE_ROUTING as PREROUTING,
+};
 
 use crate::rules::istio::{IstioRules, SIDECAR_CHAINS, legacy, version};
 use crate::rules::model::Family;
 use crate::rules::nftables;
-use crate::rules::nftables::firewall::{self, Chain, Effect, Table};
+use crate::rules::nftables::firewall::{self, Chain, Effect, Rule, Table};
 use crate::rules::plan::machine_routing;
 use crate::rules::routes::{self, RouteConflict};
 
@@ -23,11 +32,27 @@ pub(super) enum Conflict {
     #[error("Istio's iptables rules capture this machine; stop its agent and remove them")]
     Istio,
     #[error(
-        "the chain {0} refuses forwarded traffic, but captured connections to published ports pass the input chains instead; repeat its rules there"
+        "the chain {0} refuses forwarded traffic, but captured connections to published ports pass the input chains instead; repeat its rules there, with the machine's address and the published port in place of the container's"
     )]
     ForwardRules(String),
     #[error(
-        "the chain {0} forwards ports, but captured connections pass only the NAT rules of the output hook; repeat its rules there, or list the ports in EXCLUDE_INBOUND_PORTS"
+        "the chain {0} refuses inbound traffic, and captured connections to published ports pass it too; it must accept those ports"
+    )]
+    InputRules(String),
+    #[error(
+        "the chain {0} redirects ports, which has no effect on captured connections; use DNAT from and to the machine's address in both the prerouting and the output hook, or list the ports in EXCLUDE_INBOUND_PORTS"
+    )]
+    Redirects(String),
+    #[error(
+        "the chain {0} sets marks; it must leave the bits 0x1fff of packet and connection marks unchanged"
+    )]
+    Marks(String),
+    #[error(
+        "the chain {0} changes connection tracking, and untracked TCP is dropped because it cannot be captured; remove its TCP rules, or list their ports in EXCLUDE_INBOUND_PORTS or EXCLUDE_OUTBOUND_PORTS"
+    )]
+    Tracking(String),
+    #[error(
+        "the chain {0} forwards ports, but captured connections pass only the NAT rules of the output hook; repeat its rules there for the machine's own addresses, or list the ports in EXCLUDE_INBOUND_PORTS"
     )]
     PortForwards(String),
     #[error(
@@ -35,13 +60,13 @@ pub(super) enum Conflict {
     )]
     OwnerRules(String),
     #[error(
-        "the chain {0} refuses outbound traffic by default; it must accept the destinations 127.0.0.1 and ::1, where captured traffic goes first"
+        "the chain {0} refuses outbound traffic; it must accept the destinations 127.0.0.1 and ::1, where captured traffic goes first"
     )]
     ClosedOutput(String),
     #[error(
-        "net.ipv4.conf.all.src_valid_mark is 1, so the kernel would drop a container's replies to captured connections; set it to 0, or list the published ports in EXCLUDE_INBOUND_PORTS"
+        "net.ipv4.conf.{0}.src_valid_mark is 1, so the kernel would drop a container's replies to captured connections; set it to 0, or list the published ports in EXCLUDE_INBOUND_PORTS"
     )]
-    MarkedSourceCheck,
+    MarkedSourceCheck(String),
 }
 
 #[derive(Debug)]
@@ -63,9 +88,11 @@ impl Host {
         }
 
         let tables = read_tables()?;
+        conflicts.extend(forwarding_conflicts(&tables));
         conflicts.extend(published_port_conflicts(&tables));
         conflicts.extend(outbound_conflicts(&tables));
-        let firewall = chains(&tables, libc::NF_INET_LOCAL_IN)
+        conflicts.extend(capture_conflicts(&tables));
+        let firewall = chains(&tables, INPUT)
             .filter(|found| {
                 found.chain.is_filter && (found.chain.drops || !found.chain.rules.is_empty())
             })
@@ -83,7 +110,7 @@ impl Host {
 /// The machine's own tables.
 fn read_tables() -> anyhow::Result<Vec<Table>> {
     let mut tables = firewall::read()?;
-    tables.retain(|table| table.name != NAT_TABLE);
+    tables.retain(|table| ![MANGLE_TABLE, NAT_TABLE, RAW_TABLE].contains(&&*table.name));
     for version in FAMILIES.map(version) {
         for name in xtables::names(version)? {
             tables.push(legacy::outline(
@@ -103,6 +130,18 @@ struct FoundChain<'t> {
 }
 
 impl FoundChain<'_> {
+    fn has(&self, is_wanted: impl Fn(&Rule) -> bool) -> bool {
+        self.chain.rules.iter().any(is_wanted)
+    }
+
+    fn has_refusing_rule(&self) -> bool {
+        self.has(|rule| matches!(rule.effect, Effect::Refuse | Effect::Unknown))
+    }
+
+    fn may_refuse(&self) -> bool {
+        self.chain.drops || self.has_refusing_rule()
+    }
+
     fn count(&self, effect: &Effect) -> usize {
         self.chain
             .rules
@@ -128,70 +167,97 @@ fn chains(tables: &[Table], hook: i32) -> impl Iterator<Item = FoundChain<'_>> {
     })
 }
 
-/// ztunnel's connection to a published port passes the output hook, and neither prerouting nor forward.
+/// One conflict that names all the chains of these hooks that cause it.
+fn conflict_in(
+    tables: &[Table],
+    hooks: &[i32],
+    conflict: fn(String) -> Conflict,
+    is_cause: impl Fn(&FoundChain<'_>) -> bool,
+) -> Option<Conflict> {
+    let found = hooks.iter().flat_map(|hook| chains(tables, *hook));
+    let names = BTreeSet::from_iter(found.filter(is_cause).map(|found| found.to_string()));
+    (!names.is_empty()).then(|| conflict(Vec::from_iter(names).join(" or ")))
+}
+
+fn translations(tables: &[Table], hook: i32) -> usize {
+    chains(tables, hook)
+        .map(|found| found.count(&Effect::Translate))
+        .sum()
+}
+
+/// ztunnel's connection to the application passes the output hook, and not prerouting.
+fn forwarding_conflicts(tables: &[Table]) -> impl Iterator<Item = Conflict> {
+    let forwards = conflict_in(tables, &[PREROUTING], Conflict::PortForwards, |found| {
+        let table = std::slice::from_ref(found.table);
+        found.count(&Effect::Translate) > 0
+            && translations(table, PREROUTING) > translations(table, OUTPUT)
+    });
+
+    // In the output hook a redirect leads to 127.0.0.1, which cannot reply to the client's address.
+    let redirects = conflict_in(tables, &[PREROUTING], Conflict::Redirects, |found| {
+        found.count(&Effect::Redirect) > 0
+    });
+    forwards.into_iter().chain(redirects)
+}
+
+/// A captured connection to a published port passes the input hook in place of the forward hook.
 fn published_port_conflicts(tables: &[Table]) -> Vec<Conflict> {
-    let translations = |tables, hook| {
-        chains(tables, hook)
-            .map(|found| found.count(&Effect::Translate))
-            .sum::<usize>()
-    };
-    let mut conflicts = Vec::new();
-    for table in tables.chunks(1) {
-        if translations(table, libc::NF_INET_PRE_ROUTING)
-            > translations(table, libc::NF_INET_LOCAL_OUT)
-        {
-            let first = chains(table, libc::NF_INET_PRE_ROUTING)
-                .find(|found| found.count(&Effect::Translate) > 0);
-            conflicts.extend(first.map(|found| Conflict::PortForwards(found.to_string())));
-        }
-    }
+    let has_published_ports = translations(tables, PREROUTING) > 0;
 
     // Docker's own chains and its policy refuse only what is not published. It can publish a port at any time.
-    let has_published_ports = translations(tables, libc::NF_INET_PRE_ROUTING) > 0;
-    if has_published_ports && checks_sources_with_marks() {
-        conflicts.push(Conflict::MarkedSourceCheck);
-    }
-    let mut forward = chains(tables, libc::NF_INET_FORWARD);
-    let refusing = forward.find(|found| {
-        let refuses = found.count(&Effect::Refuse) > 0;
+    let forward = conflict_in(tables, &[FORWARD], Conflict::ForwardRules, |found| {
         if found.name == DOCKER_USER {
-            return refuses
-                || found
-                    .chain
-                    .rules
-                    .iter()
-                    .any(|rule| matches!(rule.effect, Effect::Jump(_)));
+            return found.has_refusing_rule()
+                || found.has(|rule| matches!(rule.effect, Effect::Jump(_)));
         }
         let drops = found.chain.drops && !found.table.chains.contains_key(DOCKER_USER);
-        has_published_ports && !found.name.starts_with("DOCKER") && (refuses || drops)
+        has_published_ports
+            && !found.name.starts_with("DOCKER")
+            && (found.has_refusing_rule() || drops)
     });
-    conflicts.extend(refusing.map(|found| Conflict::ForwardRules(found.to_string())));
+
+    let mut conflicts = Vec::from_iter(forward);
+    if has_published_ports {
+        conflicts.extend(conflict_in(
+            tables,
+            &[INPUT],
+            Conflict::InputRules,
+            |found| found.may_refuse(),
+        ));
+        conflicts.extend(interface_that_checks_marks().map(Conflict::MarkedSourceCheck));
+    }
     conflicts
 }
 
 /// With the mark of a reply, the lookup of its source finds the route that makes every address local.
-fn checks_sources_with_marks() -> bool {
-    std::fs::read_to_string("/proc/sys/net/ipv4/conf/all/src_valid_mark")
-        .is_ok_and(|value| value.trim() == "1")
+fn interface_that_checks_marks() -> Option<String> {
+    let mut interfaces = fs::read_dir("/proc/sys/net/ipv4/conf").ok()?.flatten();
+    let found = interfaces.find(|interface| {
+        fs::read_to_string(interface.path().join("src_valid_mark"))
+            .is_ok_and(|value| value.trim() == "1")
+    });
+    found?.file_name().into_string().ok()
 }
 
 /// The output chains see a captured connection twice: on its way to ztunnel, and then as ztunnel's own.
-fn outbound_conflicts(tables: &[Table]) -> Vec<Conflict> {
-    let mut conflicts = Vec::new();
-    for found in chains(tables, libc::NF_INET_LOCAL_OUT) {
-        let Chain {
-            hook, drops, rules, ..
-        } = found.chain;
-        if rules.iter().any(|rule| rule.matches_owner) {
-            conflicts.push(Conflict::OwnerRules(found.to_string()));
-        }
+fn outbound_conflicts(tables: &[Table]) -> impl Iterator<Item = Conflict> {
+    let owners = conflict_in(tables, &[OUTPUT], Conflict::OwnerRules, |found| {
+        found.has(|rule| rule.matches_owner)
+    });
+    let refusals = conflict_in(tables, &[OUTPUT], Conflict::ClosedOutput, |found| {
+        found.may_refuse()
+    });
+    owners.into_iter().chain(refusals)
+}
 
-        let refuses_the_rest = rules
-            .last()
-            .is_some_and(|rule| rule.effect == Effect::Refuse && !rule.has_conditions);
-        if *drops || hook.is_some() && refuses_the_rest {
-            conflicts.push(Conflict::ClosedOutput(found.to_string()));
-        }
-    }
-    conflicts
+/// The capture rules depend on their marks and on connection tracking.
+fn capture_conflicts(tables: &[Table]) -> impl Iterator<Item = Conflict> {
+    let hooks = [PREROUTING, INPUT, OUTPUT, POSTROUTING];
+    let marks = conflict_in(tables, &hooks, Conflict::Marks, |found| {
+        found.has(|rule| rule.sets_mark)
+    });
+    let tracking = conflict_in(tables, &hooks, Conflict::Tracking, |found| {
+        found.has(|rule| rule.changes_tracking)
+    });
+    marks.into_iter().chain(tracking)
 }

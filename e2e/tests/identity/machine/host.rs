@@ -28,6 +28,7 @@ fn a_machine_stays_a_normal_host() -> Result<()> {
     })?;
 
     keeps_its_firewall(&mut machine)?;
+    drops_untracked_connections()?;
     serves_a_published_port()?;
     keeps_its_routes_and_reports_conflicts(&mut machine)
 }
@@ -65,6 +66,30 @@ fn keeps_its_firewall(machine: &mut Machine) -> Result<()> {
     shell("nft delete table inet firewall")?;
     machine.start("")?;
     wait_until_ready()
+}
+
+fn drops_untracked_connections() -> Result<()> {
+    let mut server = lab().exec_command("resolver", &["serve", &format!("echo={PRIVATE}")]);
+    let _server = Process(server.spawn()?);
+    let calls = [
+        ("node-a", own(ECHO).to_string()),
+        (HOST, format!("{}:{PRIVATE}", resolver().v4)),
+    ];
+    for (client, server) in &calls {
+        eventually("a tracked connection", HANG_TIMEOUT, || {
+            echo(client, server)
+        })?;
+    }
+
+    shell(&format!(
+        "for hook in prerouting output; do for port in sport dport; do
+          nft \"table inet tuning {{ chain $hook {{ type filter hook $hook priority -300; tcp $port {{ {ECHO}, {PRIVATE} }} notrack; }}; }}\"
+        done; done"
+    ))?;
+    for (client, server) in &calls {
+        ensure!(echo(client, server).is_err(), "{client} reaches {server}");
+    }
+    shell("nft delete table inet tuning").map(drop)
 }
 
 /// With the rules that Docker adds after the mesh's.
@@ -148,10 +173,37 @@ fn reports_conflicting_rules(redirect: &str) -> Result<()> {
     const DOCKER: &str = "$T -t nat -N DOCKER; $T -t nat -A PREROUTING -j DOCKER; $T -t nat -A OUTPUT -j DOCKER
         $T -t nat -A DOCKER -p tcp --dport 80 -j DNAT --to 10.77.9.2
         $T -N DOCKER; $T -N DOCKER-USER; $T -A FORWARD -j DOCKER-USER; $T -A FORWARD -j DOCKER; $T -A DOCKER -j DROP; $T -P FORWARD DROP";
-    const OUTPUT: &str = "nft 'table inet own { chain o { type filter hook output priority 0; meta skuid 7 reject; }; }'";
+    let own_rule = |hook: &str, rule: &str| {
+        format!(
+            "nft 'table inet own {{ chain c {{ type filter hook {hook} priority 0; {rule}; }}; }}'"
+        )
+    };
 
     for (rules, expected) in [
-        ("$T -A OUTPUT -p tcp --dport 25 -j DROP", "are installed"),
+        ("$T -A INPUT -p tcp --dport 25 -j ACCEPT", "are installed"),
+        ("$T -P INPUT DROP", "INPUT refuses inbound"),
+        (
+            "$T -t mangle -A OUTPUT -j CONNMARK --restore-mark",
+            "OUTPUT sets marks",
+        ),
+        (
+            "$T -t raw -A OUTPUT -j NOTRACK",
+            "changes connection tracking",
+        ),
+        (&own_rule("output", "meta mark set ct mark"), "sets marks"),
+        (&own_rule("input", "ct mark set 1"), "sets marks"),
+        (
+            &own_rule("prerouting", "notrack accept"),
+            "changes connection tracking",
+        ),
+        (
+            &own_rule("forward", "iifname vmap { eth0: drop }"),
+            "refuses forwarded",
+        ),
+        (
+            "$T -t nat -A PREROUTING -p tcp --dport 81 -j DNAT --to 10.77.9.2",
+            "PREROUTING forwards ports",
+        ),
         (
             "$T -A DOCKER-USER -s 10.0.0.1 -j DROP",
             "DOCKER-USER refuses forwarded",
@@ -162,19 +214,25 @@ fn reports_conflicting_rules(redirect: &str) -> Result<()> {
         ),
         (
             "$T -t nat -A PREROUTING -p tcp --dport 81 -j REDIRECT --to-ports 82",
-            "PREROUTING forwards ports",
+            "PREROUTING redirects ports",
         ),
         (
             "$T -A OUTPUT -m owner --uid-owner 7 -j DROP",
             "rules for users",
         ),
-        (OUTPUT, "rules for users"),
+        (
+            &own_rule("output", "meta skuid 7 reject"),
+            "rules for users",
+        ),
         (
             "echo 1 >/proc/sys/net/ipv4/conf/all/src_valid_mark",
             "src_valid_mark is 1",
         ),
-        ("$T -P OUTPUT DROP", "by default"),
-        ("$T -A OUTPUT -j REJECT", "by default"),
+        ("$T -P OUTPUT DROP", "refuses outbound"),
+        (
+            "$T -N OWN; $T -A OUTPUT -j OWN; $T -A OWN -p tcp -j REJECT",
+            "refuses outbound",
+        ),
     ] {
         for program in ["iptables-nft", "iptables-legacy"] {
             let script = format!(

@@ -82,10 +82,10 @@ pub(crate) fn outline(name: &str, table: &Table, version: Version) -> io::Result
 }
 
 fn outline_rule(entries: &[Entry<'_>], entry: &Entry<'_>, version: Version) -> firewall::Rule {
-    // The sizes of `struct ipt_ip` and `struct ipt_entry`, or those for IPv6. The extensions' matches follow.
-    let (addresses, fixed) = match version {
-        Version::V4 => (84, 112),
-        Version::V6 => (136, 168),
+    // The size of `struct ipt_entry` or `struct ip6t_entry`. The extensions' matches follow.
+    let fixed = match version {
+        Version::V4 => 112,
+        Version::V6 => 168,
     };
     let extensions = entry.conditions.get(fixed..).unwrap_or_default();
     let has_match = |name: &&str| {
@@ -94,20 +94,17 @@ fn outline_rule(entries: &[Entry<'_>], entry: &Entry<'_>, version: Version) -> f
             .any(|word| word.get(2..).is_some_and(|start| text(start) == *name))
     };
 
-    firewall::Rule {
+    let mut rule = firewall::Rule {
         effect: match jump_target(entries, entry) {
             Some(chain) => Effect::Jump(chain.to_owned()),
             None if entry.verdict == Some(DROP) => Effect::Refuse,
-            None => Effect::of_target(entry.target),
+            None => Effect::Other,
         },
-        has_conditions: !extensions.is_empty()
-            || entry
-                .conditions
-                .iter()
-                .take(addresses)
-                .any(|byte| *byte != 0),
         matches_owner: firewall::OWNER_MATCHES.iter().any(has_match),
-    }
+        ..firewall::Rule::default()
+    };
+    rule.add_target(entry.target);
+    rule
 }
 
 /// The table without these chains and the jumps to them.

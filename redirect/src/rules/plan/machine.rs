@@ -126,7 +126,7 @@ fn mangle_table(options: &MachineOptions) -> Table {
         }
     }));
 
-    let output = vec![
+    let mut output = vec![
         rule(
             [Match::PacketMark(CmpOp::Eq, ORIGINAL_SOURCE_MARK)],
             Action::MarkConnection(CONNECTION_MARK),
@@ -137,6 +137,30 @@ fn mangle_table(options: &MachineOptions) -> Table {
             Action::RestoreMark,
         ),
     ];
+
+    // A connection that the machine's own rules exempt from tracking cannot be captured, and would pass in plaintext.
+    output.extend(options.outbound.rules(Match::DestinationRange));
+    for family in families(options.families) {
+        prerouting.push(rule(
+            [
+                Match::Family(family),
+                Match::UntrackedSyn,
+                Match::FromNetwork,
+                Match::LocalDestination,
+            ],
+            Action::Drop,
+        ));
+        let leaves = Match::OutInterface(CmpOp::Ne, "lo".to_owned());
+        output.push(rule(
+            [
+                Match::Family(family),
+                Match::UntrackedSyn,
+                leaves,
+                Match::PacketMark(CmpOp::Ne, PACKET_MARK),
+            ],
+            Action::Drop,
+        ));
+    }
     Table {
         name: MANGLE_TABLE,
         sets: Vec::new(),
