@@ -62,6 +62,26 @@ impl StatusQueue {
             self.notify.notify_one();
         }
     }
+
+    /// Takes the objects after `delay`. One that changes meanwhile is left to the next call, but not twice in a row.
+    async fn take_settled(
+        &self,
+        delay: Duration,
+        postponed: &mut BTreeSet<ObjectKey>,
+    ) -> BTreeSet<ObjectKey> {
+        let objects = mem::take(&mut *self.pending.lock());
+        if delay.is_zero() {
+            return objects;
+        }
+        tokio::time::sleep(delay).await;
+
+        let changed = self.pending.lock();
+        let (later, settled) = objects
+            .into_iter()
+            .partition(|object| changed.contains(object) && !postponed.contains(object));
+        *postponed = later;
+        settled
+    }
 }
 
 /// The status writer, and the leadership that decides whether this replica may use it.
@@ -89,15 +109,15 @@ impl StatusSink {
             tracing::warn!(%error, "failed to remove stale status conditions");
         }
 
-        let mut failed = BTreeSet::new();
+        let (mut failed, mut postponed) = (BTreeSet::new(), BTreeSet::new());
         loop {
             tokio::select! {
-                () = queue.notify.notified() => tokio::time::sleep(pace.delay).await,
+                () = queue.notify.notified() => {}
                 () = tokio::time::sleep(STATUS_RETRY_INTERVAL), if !failed.is_empty() => {}
                 () = drain.requested() => return,
             }
             queue.pending.lock().append(&mut failed);
-            let objects = mem::take(&mut *queue.pending.lock());
+            let objects = queue.take_settled(pace.delay, &mut postponed).await;
             if !leadership.is_held() {
                 // A deleted object took its status with it. Dropping it bounds the queue on a non-leader.
                 let index = index.read();
