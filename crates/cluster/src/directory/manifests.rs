@@ -25,7 +25,7 @@ use crate::overlay::{self, STATUS_DIRECTORY, StatusFileKey, StatusFiles};
 use kinds::diagnostic::{self, Diagnostic, Severity};
 use kinds::{Batch, Events, Fingerprint, ObjectKey, PackedObject};
 
-use file::{ManifestFile, duplicate_problem};
+use file::{Definition, ManifestFile, duplicate_problem};
 use kinds::parse::decode_text;
 use snapshot::Precedence;
 pub(crate) use snapshot::SnapshotStore;
@@ -56,6 +56,8 @@ pub(crate) struct ManifestStore {
     precedence_restored: bool,
     /// The files that were removed since the last commit.
     removed: Vec<ManifestFile>,
+    /// The definitions that were taken out of their files since the last commit.
+    dropped: HashMap<Arc<ObjectKey>, Definition>,
     /// The files that got an invalid part of unknown scope, or were refused, since the last commit.
     newly_unreadable: Vec<Arc<Path>>,
     /// Files whose snapshot is out of date.
@@ -105,8 +107,8 @@ impl ManifestStore {
                 self.remove_status(&file_key);
             }
         } else if let Some((path, file)) = self.files.remove_entry(path) {
-            for key in file.keys() {
-                self.remove_definition(key, &path);
+            for (key, definition) in file.definitions() {
+                self.remove_definition(key, definition, &path);
             }
             self.unsaved.insert(path);
             self.removed.push(file);
@@ -204,6 +206,21 @@ impl ManifestStore {
         }
     }
 
+    /// Keeps an object active that has left its file for a refused one.
+    fn keep_moved_objects(&mut self) {
+        let mut dropped = std::mem::take(&mut self.dropped);
+        dropped.retain(|key, _| !self.has_valid_definition(key));
+        let heirs = self
+            .files
+            .iter()
+            .filter_map(|(path, file)| Some((file.adopting(&dropped)?, Arc::clone(path))));
+        for (new, path) in Vec::from_iter(heirs) {
+            let old = self.files.remove(&path).unwrap_or_default();
+            self.unsaved.insert(Arc::clone(&path));
+            self.replace(path, &old, new);
+        }
+    }
+
     fn has_valid_definition(&self, key: &ObjectKey) -> bool {
         let sources = self
             .objects
@@ -234,15 +251,16 @@ impl ManifestStore {
             }
             self.dirty.insert(Arc::clone(key));
         }
-        for key in old.keys() {
+        for (key, definition) in old.definitions() {
             if new.definition(key).is_none() {
-                self.remove_definition(key, &path);
+                self.remove_definition(key, definition, &path);
             }
         }
         self.files.insert(path, new);
     }
 
-    fn remove_definition(&mut self, key: &Arc<ObjectKey>, path: &Path) {
+    fn remove_definition(&mut self, key: &Arc<ObjectKey>, definition: &Definition, path: &Path) {
+        self.dropped.insert(Arc::clone(key), definition.clone());
         if let Some(state) = self.objects.get_mut(key) {
             state.sources.retain(|source| **source != *path);
             if state.sources.len() < 2 {
@@ -305,6 +323,7 @@ impl ManifestStore {
     /// Returns the changes since the last commit, or None if there are none. The first commit always returns a batch.
     pub(crate) fn commit(&mut self) -> Option<Batch> {
         self.follow_moves();
+        self.keep_moved_objects();
         self.restore_precedence();
         let mut events = Events::default();
         let mut applied = Events::default();

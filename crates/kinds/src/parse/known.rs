@@ -102,6 +102,16 @@ pub(crate) fn classify(api_version: &str, name: &str) -> KindSupport {
         None if resembles(name, Kind::DestinationRule.name()) && is_near_group => {
             KindSupport::UnknownVersion(Kind::DestinationRule)
         }
+        // Without them, another route or listener could serve their hosts without authorization.
+        None if resembles(name, Kind::IstioGateway.name()) && group.contains("istio") => {
+            KindSupport::UnknownVersion(Kind::IstioGateway)
+        }
+        None if resembles(name, Kind::HTTPRoute.name()) && is_near_group => {
+            KindSupport::UnknownVersion(Kind::HTTPRoute)
+        }
+        None if resembles(name, Kind::ListenerSet.name()) && is_near_group => {
+            KindSupport::UnknownVersion(Kind::ListenerSet)
+        }
         None if group == Kind::GatewayPolicy.group() => KindSupport::UnknownSecurityKind,
         // A security resource under a mistyped group must not pass for another product's kind.
         None if group.is_empty() || group.contains("istio") || group.starts_with("security.") => {

@@ -11,7 +11,7 @@ use xxhash_rust::xxh64::xxh64;
 use super::FileContents;
 use kinds::diagnostic::{Diagnostic, Severity};
 use kinds::parse::{self, Finding, Format, MAX_COPIED_BYTES, ParsedItem, SecurityImpact};
-use kinds::{Kind, ObjectKey, PackedObject};
+use kinds::{Kind, Object, ObjectKey, PackedObject};
 
 /// Problems beyond these are counted, not listed.
 pub(super) const MAX_PROBLEMS_PER_FILE: usize = 100;
@@ -28,12 +28,12 @@ const PROTECTING_KINDS: [Kind; 6] = [
 
 const KEEPS_OBJECTS: &str = "keeping the file's previous objects";
 const NO_VALID_VERSION: &str = "the file has no previous valid version";
-const REFUSED: &str = "of this file, only new policies and plugins are applied until it is fixed: \
-                       the document that cannot be read may require TLS or authorization for its other objects";
+const REFUSED: &str = "the file keeps its previous objects until it is fixed: \
+                       its mistaken document may require TLS or authorization for the others";
 
 /// The parsed state of one file. There are many files and most hold one object, so it uses exactly sized, sorted
 /// slices.
-#[derive(Debug, Default)]
+#[derive(Clone, Debug, Default)]
 pub(super) struct ManifestFile {
     objects: Box<[(Arc<ObjectKey>, Definition)]>,
     pub(super) problems: Vec<Diagnostic>,
@@ -46,6 +46,8 @@ pub(super) struct ManifestFile {
     pub(super) unknown_scope: bool,
     /// Whether the whole file keeps its previous objects, because an invalid part may protect the others.
     pub(super) is_refused: bool,
+    /// The valid objects of a refused file that are not applied.
+    waiting: Box<[Arc<ObjectKey>]>,
     /// If any part was rejected, a hash of the contents. It identifies the file after a move.
     pub(super) invalid_contents: Option<u64>,
 }
@@ -133,6 +135,7 @@ impl ManifestFile {
             placeholders: Vec::new(),
             unknown_scope: false,
             is_refused: false,
+            waiting: Vec::new(),
             path,
             problems: Vec::new(),
             omitted_problems: 0,
@@ -207,9 +210,28 @@ impl ManifestFile {
             objects: objects.into_iter().collect(),
             problems,
             parsed: self.parsed.clone(),
+            waiting: self.waiting.clone(),
             incomplete: self.incomplete && !has_valid_version,
             ..*self
         }
+    }
+
+    /// This refused file with the active versions of the waiting objects that have moved here. `None` if none has.
+    pub(super) fn adopting(&self, dropped: &HashMap<Arc<ObjectKey>, Definition>) -> Option<Self> {
+        let moved = self
+            .waiting
+            .iter()
+            .filter_map(|key| Some((Arc::clone(key), dropped.get(key)?.clone())));
+        let mut objects = BTreeMap::from_iter(moved);
+        if objects.is_empty() {
+            return None;
+        }
+
+        objects.extend(self.objects.iter().cloned());
+        Some(Self {
+            objects: objects.into_iter().collect(),
+            ..self.clone()
+        })
     }
 
     pub(super) fn definitions(&self) -> impl Iterator<Item = (&Arc<ObjectKey>, &Definition)> {
@@ -251,6 +273,7 @@ struct FileParser<'a> {
     placeholders: Vec<(ObjectKey, Definition)>,
     unknown_scope: bool,
     is_refused: bool,
+    waiting: Vec<Arc<ObjectKey>>,
     path: &'a Path,
     problems: Vec<Diagnostic>,
     omitted_problems: usize,
@@ -270,6 +293,7 @@ impl FileParser<'_> {
                     PackedItem::Object { line, key, object } => {
                         let line = line.map(|line| line + document.lines_before);
                         self.define(key, Definition::valid(line, object.clone()));
+                        is_open |= self.reports_missing_host(key, object, line);
                     }
                     PackedItem::Finding(finding) => {
                         let line = finding.line.map(|line| line + document.lines_before);
@@ -309,12 +333,44 @@ impl FileParser<'_> {
         PROTECTING_KINDS.contains(&key.kind) && !has_placeholder
     }
 
-    /// Drops all changes together: a route must not stay while its policy or its Service is renamed.
+    /// A DestinationRule without a host can close none.
+    fn reports_missing_host(
+        &mut self,
+        key: &ObjectKey,
+        object: &PackedObject,
+        line: Option<u32>,
+    ) -> bool {
+        let is_missing = key.kind == Kind::DestinationRule
+            && matches!(object.unpack(), Object::DestinationRule(rule) if rule.spec.host.is_empty());
+        if is_missing {
+            self.report(Diagnostic {
+                line,
+                object: Some(key.clone()),
+                field: Some("spec.host".to_owned()),
+                ..Diagnostic::new(Severity::Error, self.path, "is missing".to_owned())
+            });
+        }
+        is_missing
+    }
+
+    /// Drops all changes together: a route must not stay while its policy or its Service is renamed. New policies apply,
+    /// unless they are part of a change to the previous ones.
     fn drop_changes(&mut self) {
-        let count = self.objects.len();
-        self.objects
-            .retain(|key, _| key.kind.restricts_access() && self.old.definition(key).is_none());
-        if self.objects.len() < count {
+        let mut old_policies = self
+            .old
+            .definitions()
+            .filter(|(key, old)| key.kind.restricts_access() && !old.is_placeholder);
+        let only_adds_policies = old_policies.all(|(key, old)| {
+            self.objects
+                .get(key)
+                .is_some_and(|new| new.object.fingerprint() == old.object.fingerprint())
+        });
+
+        let dropped = self
+            .objects
+            .extract_if(|key, _| !(only_adds_policies && key.kind.restricts_access()));
+        self.waiting = dropped.map(|(key, _)| key).collect();
+        if !self.waiting.is_empty() {
             self.report(Diagnostic::new(
                 Severity::Warning,
                 self.path,
@@ -412,6 +468,7 @@ impl FileParser<'_> {
             incomplete: self.unknown_scope && self.old.last_valid().next().is_none(),
             unknown_scope: self.unknown_scope,
             is_refused: self.is_refused,
+            waiting: self.waiting.into(),
             invalid_contents: None,
         }
     }

@@ -448,11 +448,12 @@ fn events(mut batch: Vec<String>) -> Vec<String> {
 }
 
 /// The TLS rule with each kind of mistake that hides its host or its name.
-fn broken_tls_rules() -> [String; 5] {
+fn broken_tls_rules() -> [String; 6] {
     let rule = tls_rule();
     [
         rule.replace("}}}", "}}"),
         rule.replace("shop}", "shop"),
+        rule.replace("host:", "hosts:"),
         rule.replace("name: rule", "name: x_TLS"),
         format!("{}{rule}", pod("no-separator", "1")),
         format!("apiVersion: v1\nkind: List\nitems:\n- {rule}"),
@@ -511,5 +512,59 @@ fn a_tls_rule_that_moves_into_an_unreadable_file_stays() {
         fixture.remove("old.yaml").read("new.yaml", &broken);
         assert_eq!(events(fixture.batch()), [""; 0], "{broken}");
         assert_eq!(fixture.remove("new.yaml").batch(), ["-rule"]);
+    }
+}
+
+#[test]
+fn a_valid_object_that_moves_into_a_refused_file_stays() {
+    let [broken, ..] = broken_tls_rules();
+    let mut fixture = Fixture::new();
+    fixture.read("old.yaml", &entry("shop")).batch();
+    fixture
+        .read("new.yaml", &format!("{broken}---\n{}", entry("shop")))
+        .batch();
+
+    assert_eq!(
+        events(fixture.read("old.yaml", &pod("a", "1")).batch()),
+        ["+a=1"]
+    );
+    assert_eq!(fixture.remove("new.yaml").batch(), ["-shop"]);
+}
+
+#[test]
+fn a_refused_file_never_applies_half_of_a_policy_change() {
+    let [broken, ..] = broken_tls_rules();
+    let policy = |name, spec| {
+        istio_object("AuthorizationPolicy", "shop", name, spec).replace("networking", "security")
+    };
+    for (edited, expected) in [("{}", &["+new="][..]), ("{action: DENY, rules: [{}]}", &[])] {
+        let mut fixture = Fixture::new();
+        fixture.read("a.yaml", &policy("old", "{}")).batch();
+
+        fixture.read(
+            "a.yaml",
+            &[policy("old", edited), policy("new", "{}"), broken.clone()].join("---\n"),
+        );
+        assert_eq!(events(fixture.batch()), expected);
+    }
+}
+
+#[test]
+fn a_guarded_route_with_a_mistyped_kind_or_group_gets_a_placeholder() {
+    for (group, kind) in [
+        ("gateway.networking.k8s.io", "HttpRoute"),
+        ("networking.k8s.io", "HTTPRoute"),
+    ] {
+        let route = istio_object(
+            kind,
+            "shop",
+            "admin",
+            "{rules: [{filters: [{externalAuth: {}}]}]}",
+        )
+        .replace("networking.istio.io", group);
+        assert_eq!(
+            events(Fixture::new().read("a.yaml", &route).batch()),
+            ["+admin="]
+        );
     }
 }
