@@ -29,7 +29,7 @@ fn load(env: &TestEnv, name: &str, action: &str) -> (PluginReference, wasm::Rese
         (data (i32.const 16) "user")
         (data (i32.const 32) "expr_create")
         (data (i32.const 48) "expr_evaluate")
-        (data (i32.const 64) "request.path.matches('a{300}')")
+        (data (i32.const 64) "request.path.matches('a{{300}}')")
         (func (export "proxy_abi_version_0_2_1"))
         (func (export "proxy_on_memory_allocate") (param i32) (result i32) (i32.const 1024))
         (func (export "proxy_on_request_body") (param i32 i32 i32) (result i32) {action} (i32.const 0)))"#
