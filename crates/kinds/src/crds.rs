@@ -442,6 +442,7 @@ fn assert_in_schema(value: &Value, schema: &Value, path: &str) {
 fn deployed_custom_resource_definitions_match_the_types() {
     let all = files().into_iter().flat_map(|file| file.2);
     let policies = all.flat_map(|crd| admission::objects(crd.kind, &crd.spec));
+    let policies = policies.chain(admission::gateway_api_objects());
     let crds = files().map(|(file, header, mut crds)| {
         if header == TRAFFIC_HEADER {
             crds.extend(reported_crds());

@@ -433,6 +433,8 @@ spec:
   validations:
     - expression: "dyn(object).filter(k, k != 'spec' && !(k in ['apiVersion', 'kind', 'metadata', 'status'])).size() == 0"
       messageExpression: "'unknown top-level field: ' + dyn(object).filter(k, k != 'spec' && !(k in ['apiVersion', 'kind', 'metadata', 'status'])).join(' ')"
+    - expression: "!dyn(object).metadata.?annotations[?'kubectl.kubernetes.io/last-applied-configuration'].orValue('').matches('\"spec\":.*\"(caCertificates|credentialName|mode|subjectAltNames|tls)\":null') || oldObject != null && dyn(oldObject).metadata.?annotations[?'kubectl.kubernetes.io/last-applied-configuration'].orValue('') == dyn(object).metadata.?annotations[?'kubectl.kubernetes.io/last-applied-configuration'].orValue('')"
+      messageExpression: "'spec: a key has no value; set one or remove the key: ' + dyn(object).metadata.?annotations[?'kubectl.kubernetes.io/last-applied-configuration'].orValue('').find('\"spec\":.*\"(caCertificates|credentialName|mode|subjectAltNames|tls)\":null').find('[^,{]*$')"
     - expression: "(variables.spec.all(k, k in ['exportTo', 'host', 'subsets', 'trafficPolicy', 'workloadSelector']))"
       messageExpression: "'spec: unknown field:' + (variables.spec.filter(k, !(k in ['exportTo', 'host', 'subsets', 'trafficPolicy', 'workloadSelector'])).map(k, ' ' + k).join())"
     - expression: "!has(variables.spec.subsets) || variables.spec.subsets == null || variables.spec.subsets.all(x0, (x0.all(k, k in ['labels', 'name', 'trafficPolicy'])))"
@@ -775,6 +777,8 @@ spec:
   validations:
     - expression: "dyn(object).filter(k, k != 'spec' && !(k in ['apiVersion', 'kind', 'metadata', 'status'])).size() == 0"
       messageExpression: "'unknown top-level field: ' + dyn(object).filter(k, k != 'spec' && !(k in ['apiVersion', 'kind', 'metadata', 'status'])).join(' ')"
+    - expression: "!dyn(object).metadata.?annotations[?'kubectl.kubernetes.io/last-applied-configuration'].orValue('').matches('\"spec\":.*\"(selector|selector\":[{][^{}]*|subjectAltNames|verifyCertificateHash|verifyCertificateSpki)\":null') || oldObject != null && dyn(oldObject).metadata.?annotations[?'kubectl.kubernetes.io/last-applied-configuration'].orValue('') == dyn(object).metadata.?annotations[?'kubectl.kubernetes.io/last-applied-configuration'].orValue('')"
+      messageExpression: "'spec: a key has no value; set one or remove the key: ' + dyn(object).metadata.?annotations[?'kubectl.kubernetes.io/last-applied-configuration'].orValue('').find('\"spec\":.*\"(selector|selector\":[{][^{}]*|subjectAltNames|verifyCertificateHash|verifyCertificateSpki)\":null').find('[^,{]*$')"
     - expression: "(variables.spec.all(k, k in ['selector', 'servers']))"
       messageExpression: "'spec: unknown field:' + (variables.spec.filter(k, !(k in ['selector', 'servers'])).map(k, ' ' + k).join())"
     - expression: "!has(variables.spec.servers) || variables.spec.servers == null || variables.spec.servers.all(x0, (x0.all(k, k in ['bind', 'defaultEndpoint', 'hosts', 'name', 'port', 'tls'])))"
@@ -1335,5 +1339,125 @@ metadata:
   name: culvert-validate-gatewaypolicies
 spec:
   policyName: culvert-validate-gatewaypolicies
+  validationActions:
+    - Deny
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  labels:
+    app: istiod
+  name: culvert-validate-gateway-api-gateways
+spec:
+  failurePolicy: Fail
+  matchConditions:
+    - expression: "oldObject == null || has(oldObject.spec) != has(object.spec) || dyn(object).exists(k, !(k in ['apiVersion', 'kind', 'metadata', 'status']) && !(k in dyn(oldObject) && dyn(oldObject)[k] == dyn(object)[k]))"
+      name: changes-content
+  matchConstraints:
+    resourceRules:
+      - apiGroups:
+          - gateway.networking.k8s.io
+        apiVersions:
+          - "*"
+        operations:
+          - CREATE
+          - UPDATE
+        resources:
+          - gateways
+  validations:
+    - expression: "!dyn(object).metadata.?annotations[?'kubectl.kubernetes.io/last-applied-configuration'].orValue('').matches('\"spec\":.*\"(default|frontend|matchExpressions|matchLabels|matchLabels\":[{][^{}]*|options\":[{][^{}]*|perPort|validation)\":null') || oldObject != null && dyn(oldObject).metadata.?annotations[?'kubectl.kubernetes.io/last-applied-configuration'].orValue('') == dyn(object).metadata.?annotations[?'kubectl.kubernetes.io/last-applied-configuration'].orValue('')"
+      messageExpression: "'spec: a key has no value; set one or remove the key: ' + dyn(object).metadata.?annotations[?'kubectl.kubernetes.io/last-applied-configuration'].orValue('').find('\"spec\":.*\"(default|frontend|matchExpressions|matchLabels|matchLabels\":[{][^{}]*|options\":[{][^{}]*|perPort|validation)\":null').find('[^,{]*$')"
+  variables:
+    - expression: "has(object.spec) ? dyn(object.spec) : dyn({})"
+      name: spec
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  labels:
+    app: istiod
+  name: culvert-validate-gateway-api-gateways
+spec:
+  policyName: culvert-validate-gateway-api-gateways
+  validationActions:
+    - Deny
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  labels:
+    app: istiod
+  name: culvert-validate-gateway-api-listenersets
+spec:
+  failurePolicy: Fail
+  matchConditions:
+    - expression: "oldObject == null || has(oldObject.spec) != has(object.spec) || dyn(object).exists(k, !(k in ['apiVersion', 'kind', 'metadata', 'status']) && !(k in dyn(oldObject) && dyn(oldObject)[k] == dyn(object)[k]))"
+      name: changes-content
+  matchConstraints:
+    resourceRules:
+      - apiGroups:
+          - gateway.networking.k8s.io
+        apiVersions:
+          - "*"
+        operations:
+          - CREATE
+          - UPDATE
+        resources:
+          - listenersets
+  validations:
+    - expression: "!dyn(object).metadata.?annotations[?'kubectl.kubernetes.io/last-applied-configuration'].orValue('').matches('\"spec\":.*\"(default|frontend|matchExpressions|matchLabels|matchLabels\":[{][^{}]*|options\":[{][^{}]*|perPort|validation)\":null') || oldObject != null && dyn(oldObject).metadata.?annotations[?'kubectl.kubernetes.io/last-applied-configuration'].orValue('') == dyn(object).metadata.?annotations[?'kubectl.kubernetes.io/last-applied-configuration'].orValue('')"
+      messageExpression: "'spec: a key has no value; set one or remove the key: ' + dyn(object).metadata.?annotations[?'kubectl.kubernetes.io/last-applied-configuration'].orValue('').find('\"spec\":.*\"(default|frontend|matchExpressions|matchLabels|matchLabels\":[{][^{}]*|options\":[{][^{}]*|perPort|validation)\":null').find('[^,{]*$')"
+  variables:
+    - expression: "has(object.spec) ? dyn(object.spec) : dyn({})"
+      name: spec
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  labels:
+    app: istiod
+  name: culvert-validate-gateway-api-listenersets
+spec:
+  policyName: culvert-validate-gateway-api-listenersets
+  validationActions:
+    - Deny
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicy
+metadata:
+  labels:
+    app: istiod
+  name: culvert-validate-gateway-api-referencegrants
+spec:
+  failurePolicy: Fail
+  matchConditions:
+    - expression: "oldObject == null || has(oldObject.spec) != has(object.spec) || dyn(object).exists(k, !(k in ['apiVersion', 'kind', 'metadata', 'status']) && !(k in dyn(oldObject) && dyn(oldObject)[k] == dyn(object)[k]))"
+      name: changes-content
+  matchConstraints:
+    resourceRules:
+      - apiGroups:
+          - gateway.networking.k8s.io
+        apiVersions:
+          - "*"
+        operations:
+          - CREATE
+          - UPDATE
+        resources:
+          - referencegrants
+  validations:
+    - expression: "!dyn(object).metadata.?annotations[?'kubectl.kubernetes.io/last-applied-configuration'].orValue('').matches('\"spec\":.*\"(name)\":null') || oldObject != null && dyn(oldObject).metadata.?annotations[?'kubectl.kubernetes.io/last-applied-configuration'].orValue('') == dyn(object).metadata.?annotations[?'kubectl.kubernetes.io/last-applied-configuration'].orValue('')"
+      messageExpression: "'spec: a key has no value; set one or remove the key: ' + dyn(object).metadata.?annotations[?'kubectl.kubernetes.io/last-applied-configuration'].orValue('').find('\"spec\":.*\"(name)\":null').find('[^,{]*$')"
+  variables:
+    - expression: "has(object.spec) ? dyn(object.spec) : dyn({})"
+      name: spec
+---
+apiVersion: admissionregistration.k8s.io/v1
+kind: ValidatingAdmissionPolicyBinding
+metadata:
+  labels:
+    app: istiod
+  name: culvert-validate-gateway-api-referencegrants
+spec:
+  policyName: culvert-validate-gateway-api-referencegrants
   validationActions:
     - Deny

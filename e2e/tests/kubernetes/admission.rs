@@ -213,15 +213,27 @@ async fn a_null_that_the_client_removes_does_not_turn_a_deny_into_an_allow() -> 
     let policy = |spec| object("AuthorizationPolicy", json!({"spec": spec}));
 
     // As `kubectl apply` sends it.
-    let mut applied = policy(json!({"rules": [{}]}))?;
-    let written = policy(json!({"action": null, "rules": [{}]}))?.to_string();
-    applied["metadata"]["annotations"] =
-        json!({"kubectl.kubernetes.io/last-applied-configuration": written});
-    let error = cluster.dry_run(&applied).await.err().context("admitted")?;
-    assert!(
-        format!("{error:#}").contains("a key has no value"),
-        "{error:#}"
-    );
+    let rule = |policy| {
+        object(
+            "DestinationRule",
+            json!({"spec": {"host": "a", "trafficPolicy": policy}}),
+        )
+    };
+    for (mut applied, written) in [
+        (
+            policy(json!({"rules": [{}]}))?,
+            policy(json!({"action": null, "rules": [{}]}))?,
+        ),
+        (rule(json!({}))?, rule(json!({"tls": null}))?),
+    ] {
+        applied["metadata"]["annotations"] =
+            json!({"kubectl.kubernetes.io/last-applied-configuration": written.to_string()});
+        let error = cluster.dry_run(&applied).await.err().context("admitted")?;
+        assert!(
+            format!("{error:#}").contains("a key has no value"),
+            "{error:#}"
+        );
+    }
 
     // As `helm upgrade` sends it.
     let stored = policy(json!({"action": "DENY", "rules": [{}]}))?;

@@ -24,8 +24,6 @@ const TOP_LEVEL: &str = "['apiVersion', 'kind', 'metadata', 'status']";
 
 /// The policy and its binding for a kind whose spec has this schema.
 pub(super) fn objects(kind: Kind, spec: &Value) -> [Value; 2] {
-    let name = format!("culvert-validate-{}", kind.plural());
-    let metadata = json!({"name": name, "labels": {"app": "istiod"}});
     let unknown_keys = format!("dyn(object).filter(k, k != 'spec' && !(k in {TOP_LEVEL}))");
     let mut validations = vec![json!({
         "expression": format!("{unknown_keys}.size() == 0"),
@@ -40,6 +38,25 @@ pub(super) fn objects(kind: Kind, spec: &Value) -> [Value; 2] {
             "message": format!("spec{path}: {message}"),
         }));
     }
+    with_binding(
+        kind,
+        &format!("culvert-validate-{}", kind.plural()),
+        &validations,
+    )
+}
+
+/// The Gateway API's own CRDs validate everything but the nulls that `kubectl apply` removes.
+pub(super) fn gateway_api_objects() -> impl Iterator<Item = Value> {
+    [Kind::Gateway, Kind::ListenerSet, Kind::ReferenceGrant]
+        .into_iter()
+        .flat_map(|kind| {
+            let name = format!("culvert-validate-gateway-api-{}", kind.plural());
+            with_binding(kind, &name, &Vec::from_iter(reject_applied_nulls(kind)))
+        })
+}
+
+fn with_binding(kind: Kind, name: &str, validations: &[Value]) -> [Value; 2] {
+    let metadata = json!({"name": name, "labels": {"app": "istiod"}});
     let changes_content = format!(
         "oldObject == null || has(oldObject.spec) != has(object.spec) || dyn(object).exists(k, \
          !(k in {TOP_LEVEL}) && !(k in dyn(oldObject) && dyn(oldObject)[k] == dyn(object)[k]))"
@@ -74,11 +91,44 @@ fn reject_nulls(kind: Kind, validations: &mut Vec<Value>) {
             "message": format!("spec{path}: has no value; set one or remove the key"),
         }));
     }
+    validations.extend(reject_applied_nulls(kind));
+}
 
-    // `kubectl apply` removes nulls from the object, but not from the copy that it puts into an annotation.
-    let patterns: BTreeSet<String> = super::nullable_paths(kind).map(null_pattern).collect();
+/// `kubectl apply` removes nulls from the object, but not from the copy that it puts into an annotation.
+fn reject_applied_nulls(kind: Kind) -> Option<Value> {
+    // The keys, at any depth, that turn off TLS, client certificates or a restriction, and whose nulls no CRD keeps.
+    let pruned: &[&str] = match kind {
+        Kind::DestinationRule => &[
+            "tls",
+            "mode",
+            "credentialName",
+            "caCertificates",
+            "subjectAltNames",
+        ],
+        Kind::IstioGateway => &[
+            "selector",
+            "selector{}",
+            "subjectAltNames",
+            "verifyCertificateHash",
+            "verifyCertificateSpki",
+        ],
+        Kind::Gateway | Kind::ListenerSet => &[
+            "frontend",
+            "default",
+            "perPort",
+            "validation",
+            "options{}",
+            "matchLabels",
+            "matchLabels{}",
+            "matchExpressions",
+        ],
+        Kind::ReferenceGrant => &["name"],
+        _ => &[],
+    };
+    let paths = super::nullable_paths(kind).chain(pruned.iter().copied());
+    let patterns: BTreeSet<String> = paths.map(null_pattern).collect();
     if patterns.is_empty() {
-        return;
+        return None;
     }
     let pattern = format!(
         r#""spec":.*"({})":null"#,
@@ -87,12 +137,12 @@ fn reject_nulls(kind: Kind, validations: &mut Vec<Value>) {
     let applied =
         |object| format!("dyn({object}).metadata.?annotations[?'{LAST_APPLIED}'].orValue('')");
     let (new, old) = (applied("object"), applied("oldObject"));
-    validations.push(json!({
+    Some(json!({
         "expression": format!("!{new}.matches('{pattern}') || oldObject != null && {old} == {new}"),
         "messageExpression": format!(
             "'spec: a key has no value; set one or remove the key: ' + {new}.find('{pattern}').find('[^,{{]*$')"
         ),
-    }));
+    }))
 }
 
 /// A regular expression for the JSON text from the last key of a path to the quote that ends the key of a null.
