@@ -154,6 +154,21 @@ impl Secrets {
 fn authorities(secret: &kinds::Secret) -> Option<Result<String, String>> {
     let certificates = secret.get("cacert").or_else(|| secret.get("ca.crt"));
     let lists = secret.get("crl").or_else(|| secret.get("ca.crl"));
+
+    // Without an error, the CA of the server's own Secret would be trusted, or revoked clients.
+    let name = secret.metadata.name.as_deref().unwrap_or_default();
+    if certificates.is_none() && name.ends_with("-cacert") {
+        return Some(Err("there is no ca.crt or cacert".to_owned()));
+    }
+    if lists.is_none()
+        && secret
+            .keys()
+            .iter()
+            .any(|key| matches!(*key, "crl" | "ca.crl"))
+    {
+        return Some(Err("the revocation list is empty".to_owned()));
+    }
+
     let parts = [
         certificates.map(|pem| check_certificates(&pem)),
         lists.map(|pem| check_revocation_lists(&pem)),

@@ -438,6 +438,25 @@ fn stored_authorities_that_were_unusable_trust_no_one() {
     }
 }
 
+#[test]
+fn a_mistaken_cacert_secret_is_not_replaced_by_the_servers_own_ca() {
+    for data in [
+        "ca.pem: $AUTHORITY",
+        "ca.crt: ''",
+        "ca.crt: $AUTHORITY, ca.crl: ''",
+    ] {
+        let mut cluster = cluster(&manifests(COMMON), &server_setup("MUTUAL").objects);
+        cluster.apply(&manifests(&format!(
+            "{{apiVersion: v1, kind: Secret, metadata: {{name: wild-cacert, namespace: shop}}, stringData: {{{data}}}}}"
+        )));
+
+        let stored = cluster
+            .index
+            .authorities_of(&key(Kind::Secret, "shop/wild-cacert"));
+        assert_eq!(with_unread_secrets(stored).1.authorities, "", "{data}");
+    }
+}
+
 const READY_POD: &str = "
 apiVersion: v1
 kind: Pod
