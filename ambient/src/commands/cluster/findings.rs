@@ -288,6 +288,10 @@ fn compare(report: &Report, link: &ClusterStatus, peer: &Report) -> Vec<(Level, 
     let fix = format!("set multiCluster.trustDomains.{remote}={theirs} in {local}");
     results.push(match link.trust_domain.as_deref() {
         None if ours == theirs => (Level::Ok, format!("both have the trust domain {ours}")),
+        Some(expected @ "cluster.local") if expected == theirs && ours != theirs => (
+            Level::Warning,
+            format!("{local} accepts the trust domain {theirs} of {remote}, but at its waypoints and gateways a principal in {theirs} also matches that account in {ours}, as in Istio"),
+        ),
         Some(expected) if expected == theirs => (
             Level::Ok,
             format!("{local} accepts the trust domain {theirs} of {remote}"),

@@ -12,6 +12,7 @@ use super::exporter::local_topology;
 use super::exports::Endpoint;
 use super::gateways::gateways_to;
 use super::shared::{Form, is_dns_label, local_sharing, owner_of, shared_names, sharings};
+use super::waypoints::OwnWaypoint;
 use crate::index::findings::Findings;
 use crate::index::mesh_config::discovers;
 use crate::index::state::State;
@@ -306,6 +307,22 @@ fn check_member(
             );
             report(Problem::new("spec.ports", reason));
         }
+    }
+
+    let own = OwnWaypoint::of(state, name, service);
+    if let Some(other) = member
+        .service
+        .waypoints
+        .iter()
+        .find(|identity| !own.may_be_skipped_by(identity))
+    {
+        let reason = format!(
+            "the waypoint of cluster {id} has another identity, so its requests must pass this cluster's too, where their client is {other}"
+        );
+        report(Problem::new(
+            label_field(kinds::restriction::REQUIRE_WAYPOINT),
+            reason,
+        ));
     }
 
     if !member.cluster.is_flat {

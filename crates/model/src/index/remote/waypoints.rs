@@ -54,6 +54,11 @@ impl OwnWaypoint {
                 || service.ingress.or(namespace.ingress) == Some(IngressUse::Waypoint),
         }
     }
+
+    /// The pods of a service that requires its waypoint would deny any other identity.
+    pub(super) fn may_be_skipped_by(&self, identity: &str) -> bool {
+        !self.is_required || self.gateways.is_empty() || self.identities.contains(identity)
+    }
 }
 
 /// The Services that this cluster shares and that have waypoints here, each with those.
@@ -96,10 +101,8 @@ pub(super) fn cluster_waypoints(
 
     let own = OwnWaypoint::of(state, name, service);
     if single && is_local && !own.gateways.is_empty() {
-        // The pods of a service that requires its waypoint would deny any other identity.
         let identities = members.iter().flat_map(|member| &member.service.waypoints);
-        let trusted =
-            identities.filter(|identity| !own.is_required || own.identities.contains(*identity));
+        let trusted = identities.filter(|identity| own.may_be_skipped_by(identity));
         message.trusted = BTreeSet::from_iter(trusted).into_iter().cloned().collect();
         message.admits_ingress = !own.for_ingress;
     }
