@@ -165,8 +165,9 @@ fn add_expression(rule: &mut Rule, expression: &IterableExprAttrs<'_>) -> Option
             .get_data()
             .ok()?
         {
+            // The bindings number these attributes wrongly: their `sreg` is the kernel's NFTA_LOOKUP_DREG.
             ExprOps::Lookup(lookup)
-                if lookup.get_dreg().ok()?.cast_signed() == libc::NFT_REG_VERDICT =>
+                if lookup.get_sreg().ok()?.cast_signed() == libc::NFT_REG_VERDICT =>
             {
                 rule.effect = Effect::Unknown
             }

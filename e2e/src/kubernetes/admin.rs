@@ -312,7 +312,8 @@ pub enum DeleteMode<'a> {
 }
 
 /// Kinds that the mesh does not watch but that tests and the lab apply.
-const UNWATCHED_KINDS: [(&str, &str, Scope); 20] = [
+const UNWATCHED_KINDS: [(&str, &str, Scope); 21] = [
+    ("WorkloadGroup", "workloadgroups", Scope::Namespace),
     (
         "CiliumL2AnnouncementPolicy",
         "ciliuml2announcementpolicies",

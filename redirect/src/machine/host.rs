@@ -48,7 +48,7 @@ pub(super) enum Conflict {
     )]
     Marks(String),
     #[error(
-        "the chain {0} changes connection tracking, and untracked TCP is dropped because it cannot be captured; remove its TCP rules, or list their ports in EXCLUDE_INBOUND_PORTS or EXCLUDE_OUTBOUND_PORTS"
+        "the chain {0} changes connection tracking, and untracked TCP is dropped because it cannot be captured; remove its TCP rules, or, for ports that no mesh workload calls, list them in EXCLUDE_INBOUND_PORTS or EXCLUDE_OUTBOUND_PORTS"
     )]
     Tracking(String),
     #[error(

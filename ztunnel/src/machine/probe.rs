@@ -6,10 +6,11 @@ use std::process::Stdio;
 use std::time::Duration;
 
 use anyhow::{Context as _, ensure};
+use capture::contract::PACKET_MARK;
 use http::uri::PathAndQuery;
 use http_client::{Client, Connector};
 use ops::probe::{HttpGet, Probe, ProbeAction};
-use tokio::net::TcpStream;
+use tokio::net::{TcpSocket, lookup_host};
 use tokio::process::Command;
 use tokio::sync::watch;
 use tracing::{info, warn};
@@ -90,7 +91,7 @@ async fn check(action: &ProbeAction, address: IpAddr, timeout: Duration) -> anyh
         ProbeAction::HttpGet(get) => http_get(get, address, timeout).await,
         ProbeAction::TcpSocket { host, port } => {
             let host = host.clone().unwrap_or_else(|| address.to_string());
-            Ok(TcpStream::connect((host, *port)).await.map(drop)?)
+            connect(&host, *port).await
         }
         ProbeAction::Grpc { port, service } => grpc((address, *port).into(), service).await,
         ProbeAction::Exec { program, arguments } => {
@@ -109,6 +110,27 @@ async fn check(action: &ProbeAction, address: IpAddr, timeout: Duration) -> anyh
             Ok(())
         }
     }
+}
+
+/// With ztunnel's mark, because a captured connection is accepted whether or not its destination listens.
+async fn connect(host: &str, port: u16) -> anyhow::Result<()> {
+    let mut failure = anyhow::anyhow!("{host} has no address");
+    for address in lookup_host((host, port)).await? {
+        let socket = if address.is_ipv4() {
+            TcpSocket::new_v4()
+        } else {
+            TcpSocket::new_v6()
+        };
+        let Ok(socket) = socket else { continue };
+        if !address.ip().is_loopback() {
+            socket2::SockRef::from(&socket).set_mark(PACKET_MARK.value)?;
+        }
+        match socket.connect(address).await {
+            Ok(_) => return Ok(()),
+            Err(error) => failure = error.into(),
+        }
+    }
+    Err(failure)
 }
 
 /// As the kubelet does, it accepts any certificate and a status from 200 to 399.
