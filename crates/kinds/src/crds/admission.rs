@@ -51,7 +51,16 @@ pub(super) fn gateway_api_objects() -> impl Iterator<Item = Value> {
         .into_iter()
         .flat_map(|kind| {
             let name = format!("culvert-validate-gateway-api-{}", kind.plural());
-            with_binding(kind, &name, &Vec::from_iter(reject_applied_nulls(kind)))
+            let mut validations = Vec::from_iter(reject_applied_nulls(kind));
+
+            // Charts often leave these null, which is harmless without client certificates.
+            if kind != Kind::ReferenceGrant {
+                validations.extend(reject_applied(
+                    ["hostname", "options", "tls"],
+                    Some(r#"MUTUAL"|"frontend":[{]"#),
+                ));
+            }
+            with_binding(kind, &name, &validations)
         })
 }
 
@@ -126,7 +135,15 @@ fn reject_applied_nulls(kind: Kind) -> Option<Value> {
         _ => &[],
     };
     let paths = super::nullable_paths(kind).chain(pruned.iter().copied());
-    let patterns: BTreeSet<String> = paths.map(null_pattern).collect();
+    reject_applied(paths, None)
+}
+
+/// With `context`, only if this or the previous applied text matches that regular expression.
+fn reject_applied<'a>(
+    paths: impl IntoIterator<Item = &'a str>,
+    context: Option<&str>,
+) -> Option<Value> {
+    let patterns: BTreeSet<String> = paths.into_iter().map(null_pattern).collect();
     if patterns.is_empty() {
         return None;
     }
@@ -137,8 +154,15 @@ fn reject_applied_nulls(kind: Kind) -> Option<Value> {
     let applied =
         |object| format!("dyn({object}).metadata.?annotations[?'{LAST_APPLIED}'].orValue('')");
     let (new, old) = (applied("object"), applied("oldObject"));
+    let mut expression =
+        format!("!{new}.matches('{pattern}') || oldObject != null && {old} == {new}");
+    if let Some(context) = context {
+        expression += &format!(
+            " || !{new}.matches('{context}') && (oldObject == null || !{old}.matches('{context}'))"
+        );
+    }
     Some(json!({
-        "expression": format!("!{new}.matches('{pattern}') || oldObject != null && {old} == {new}"),
+        "expression": expression,
         "messageExpression": format!(
             "'spec: a key has no value; set one or remove the key: ' + {new}.find('{pattern}').find('[^,{{]*$')"
         ),
