@@ -355,6 +355,26 @@ fn a_route_sends_no_plaintext_where_a_direct_call_or_an_alias_has_tls() {
 }
 
 #[test]
+fn a_gateway_sends_no_plaintext_if_the_tls_rule_of_an_entry_is_not_exported_to_it() {
+    const ROUTE: &str = "---
+{apiVersion: gateway.networking.k8s.io/v1, kind: Gateway, metadata: {name: edge, namespace: edge},
+ spec: {gatewayClassName: istio, listeners: [{name: http, port: 80, protocol: HTTP, allowedRoutes: {namespaces: {from: All}}}]}}
+---
+{apiVersion: gateway.networking.k8s.io/v1, kind: HTTPRoute, metadata: {name: bank, namespace: shop},
+ spec: {parentRefs: [{name: edge, namespace: edge}], rules: [{backendRefs: [{group: networking.istio.io, kind: Hostname, name: bank.example, port: 80}]}]}}
+";
+    for (export_to, expected) in [(".", "asks for TLS"), ("edge", "tls: Some(")] {
+        let spec = format!("exportTo: [{export_to}], trafficPolicy: {{tls: {{mode: SIMPLE}}}}");
+        let cluster = cluster(&(rule("shop", "x", &spec) + ROUTE));
+        let routes = format!(
+            "{:?}",
+            cluster.decoded::<wire::GatewayRoute>(ResourceType::GatewayRoute)
+        );
+        assert!(routes.contains(expected), "{export_to}: {routes}");
+    }
+}
+
+#[test]
 fn too_many_policies_close_their_target() {
     let one = policy("targetRefs: [{group: networking.istio.io, kind: ServiceEntry, name: bank}]");
     for (count, expected) in [(64, Sent::Tls), (65, Sent::Nothing)] {

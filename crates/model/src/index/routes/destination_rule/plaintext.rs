@@ -4,13 +4,14 @@
 use std::iter;
 
 use kinds::Kind;
+use proto::waypoint::Protocol;
 
 use super::{DestinationPort, DestinationRule, MergedRules};
 use crate::index::routes::backend_tls::{mistaken_tls_policy, policy_of_service, targets_of_host};
 use crate::index::state::State;
 use crate::index::workloads::binding::parent_service;
 use crate::index::workloads::hosts::resolve_host;
-use crate::input::route::{ResolveError, matching_names};
+use crate::input::route::{ResolveError, is_exported, matching_names};
 use crate::object::{NamespacedName, Problem};
 
 impl DestinationPort<'_> {
@@ -30,6 +31,8 @@ impl DestinationPort<'_> {
         }
         if self.waypoint.is_some() {
             ignored.extend(self.rules_for_direct_calls(state));
+        } else {
+            ignored.extend(self.unexported_origination(state));
         }
         ignored.retain(|(_, rule)| !applied.uses_all_of(rule, subset));
 
@@ -53,6 +56,30 @@ impl DestinationPort<'_> {
             self.host
         );
         Err(ResolveError::new(ResolveError::PROTOCOL, message))
+    }
+
+    /// The rules that a ServiceEntry's namespace has for one of its HTTP ports, and does not export to a gateway. On other
+    /// ports the client may have started TLS itself, and a private rule is the usual way to keep an egress gateway from adding more.
+    fn unexported_origination(self, state: &State) -> Vec<(&NamespacedName, &DestinationRule)> {
+        if self.client == self.namespace || state.mesh().parse_hostname(self.host).is_some() {
+            return Vec::new();
+        }
+        let is_http = resolve_host(state, self.host, self.namespace).is_some_and(|host| {
+            let port = host.ports.iter().find(|port| port.port == self.port);
+            matches!(
+                port.and_then(|port| port.waypoint_protocol),
+                Some(Protocol::Http1 | Protocol::Http2 | Protocol::Grpc | Protocol::Websocket)
+            )
+        });
+
+        let own = state
+            .routes
+            .destination_rules
+            .of_host(self.namespace, self.host);
+        own.filter(|(_, rule)| {
+            is_http && !is_exported(&rule.export_to, self.namespace, self.client)
+        })
+        .collect()
     }
 
     /// If the host has a waypoint: the rules that apply there, and those of the host's own namespace.
