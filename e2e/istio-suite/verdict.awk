@@ -68,7 +68,8 @@ END {
 
     line = exception_of(name)
     expected = !line ? "PASS" : kind[line] == "fail" ? "FAIL" : "SKIP"
-    is_used[line] = 1
+    if (kind[line] == "local" && got == "PASS") expected = "PASS"
+    if (kind[line] != "local" || got == "PASS") is_used[line] = 1
     count[got]++
     if (got != expected) problem(name ": " got ", expected " expected)
   }
