@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Parses one manifest file, and falls back to its previous objects where it is invalid.
 
+use std::cell::LazyCell;
 use std::collections::hash_map::Entry;
 use std::collections::{BTreeMap, HashMap};
 use std::path::Path;
@@ -287,13 +288,16 @@ impl FileParser<'_> {
         for document in parse::split_documents(text, format) {
             let items = self.parse(document.text, format);
             let whole_document = (items.len() == 1).then_some(document.text);
+            let may_protect = LazyCell::new(|| parse::may_protect_routes(document.text));
             let mut is_open = false;
             for item in items.iter() {
                 match item {
                     PackedItem::Object { line, key, object } => {
                         let line = line.map(|line| line + document.lines_before);
                         self.define(key, Definition::valid(line, object.clone()));
-                        is_open |= self.reports_missing_host(key, object, line);
+                        is_open |= key.kind == Kind::DestinationRule
+                            && *may_protect
+                            && self.reports_missing_host(key, object, line);
                     }
                     PackedItem::Finding(finding) => {
                         let line = finding.line.map(|line| line + document.lines_before);
@@ -307,7 +311,7 @@ impl FileParser<'_> {
                     }
                 }
             }
-            self.is_refused |= is_open && parse::may_protect_routes(document.text);
+            self.is_refused |= is_open && *may_protect;
         }
 
         if self.is_refused {
@@ -340,8 +344,8 @@ impl FileParser<'_> {
         object: &PackedObject,
         line: Option<u32>,
     ) -> bool {
-        let is_missing = key.kind == Kind::DestinationRule
-            && matches!(object.unpack(), Object::DestinationRule(rule) if rule.spec.host.is_empty());
+        let is_missing =
+            matches!(object.unpack(), Object::DestinationRule(rule) if rule.spec.host.is_empty());
         if is_missing {
             self.report(Diagnostic {
                 line,
