@@ -84,7 +84,10 @@ spec:
   - name: app
     image: culvert/app
     args: [web, http]
-    env: [{{name: POD_NAME, valueFrom: {{fieldRef: {{fieldPath: metadata.name}}}}}}]
+    env:
+    - {{name: POD_NAME, valueFrom: {{fieldRef: {{fieldPath: metadata.name}}}}}}
+    # Long enough for a WebSocket to end on a stalled machine; the server exits as soon as it has drained.
+    - {{name: DRAIN_SECONDS, value: '20'}}
     readinessProbe: {{httpGet: {{path: /healthz, port: 8080}}}}
     securityContext: {{capabilities: {{drop: [ALL]}}}}
 "
@@ -169,6 +172,7 @@ fn replace(old: &str, new: &str, manifest: &str) {
     lab().wait_ready(&format!("roll/{new}")).unwrap();
     // As a Deployment's minReadySeconds: the old one stays until the proxies know the new one.
     wait_for_known(&[format!("roll/{new}")]);
+    wait_for_sync_of(&WAYPOINT);
     lab().delete("pod", &format!("roll/{old}")).unwrap();
     wait_for_removal(&format!("roll/{old}"));
 }

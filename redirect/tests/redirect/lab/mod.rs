@@ -253,10 +253,18 @@ impl Lab {
         let request = format!(
             "POST {path} HTTP/1.1\r\nHost: unix\r\nContent-Length: {length}\r\nConnection: close\r\n\r\n{body}"
         );
-        let mut stream = UnixStream::connect(self.run_dir().join(api::SOCKET)).unwrap();
-        stream.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
-        stream.write_all(request.as_bytes()).unwrap();
-        let response = std::io::read_to_string(stream).unwrap();
+
+        // As the plugin does, it asks again while the agent is busy.
+        let deadline = Instant::now() + HANG_TIMEOUT;
+        let response = loop {
+            let mut stream = UnixStream::connect(self.run_dir().join(api::SOCKET)).unwrap();
+            stream.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
+            stream.write_all(request.as_bytes()).unwrap();
+            let response = std::io::read_to_string(stream).unwrap();
+            if !response.starts_with("HTTP/1.1 202") || Instant::now() > deadline {
+                break response;
+            }
+        };
         assert!(response.starts_with("HTTP/1.1 5"), "{response}");
         response
     }
