@@ -269,6 +269,7 @@ impl<'a> DestinationPort<'a> {
             policy.get_or_insert_default().tls = tls;
         } else if let Some(policy) = &mut policy {
             self.add_entry_names(state, policy)?;
+            self.check_verification(state, policy, None)?;
         }
         if policy.as_ref().is_none_or(|policy| policy.tls.is_none()) {
             self.check_plaintext(state, None)?;
@@ -299,6 +300,9 @@ impl<'a> DestinationPort<'a> {
         };
 
         self.add_entry_names(state, &mut policy)?;
+        if tls.is_none() {
+            self.check_verification(state, &policy, Some(subset))?;
+        }
         let tls = tls.or(policy.tls);
         if tls.is_none() {
             self.check_plaintext(state, Some(subset))?;

@@ -140,9 +140,14 @@ impl DestinationRule {
 
     /// Whether it would send no plaintext to a port of the host, or of one of its subsets.
     pub(crate) fn forbids_plaintext(&self, port: u16, subset: Option<&str>) -> bool {
+        self.blocked(port, subset).is_some() || self.tls(port, subset).is_some()
+    }
+
+    /// The TLS that it originates to a port of the host, or of one of its subsets.
+    pub(crate) fn tls(&self, port: u16, subset: Option<&str>) -> Option<wire::Tls> {
         let own = subset.and_then(|name| self.subset(name, port, self));
         let policy = own.map(|(_, policy)| policy).or_else(|| self.policy(port));
-        self.blocked(port, subset).is_some() || policy.is_some_and(|policy| policy.tls.is_some())
+        policy?.tls
     }
 
     /// Whether it sets a TLS mode for a port that originates none.

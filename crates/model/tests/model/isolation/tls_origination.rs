@@ -510,3 +510,48 @@ fn the_policies_of_many_hosts_with_many_ports_are_not_resolved() {
         "{findings}"
     );
 }
+
+#[test]
+fn a_wildcard_rule_of_the_waypoints_namespace_removes_no_check_of_a_tenant() {
+    let shared = SHOP
+        .replace("HBONE}", "HBONE, allowedRoutes: {namespaces: {from: All}}}")
+        .replace(
+            "namespace: shop, labels: {",
+            "namespace: acme, labels: {istio.io/use-waypoint-namespace: shop, ",
+        );
+    let tls = |namespace, settings| {
+        let spec = format!("trafficPolicy: {{tls: {{mode: SIMPLE, {settings}}}}}");
+        rule(namespace, "x", &spec)
+    };
+
+    for (tenants, hosts, host, expected) in [
+        ("", "insecureSkipVerify: true", "'*.example'", Sent::Nothing),
+        (
+            "subjectAltNames: [a.example]",
+            "",
+            "'*.example'",
+            Sent::Nothing,
+        ),
+        (
+            "caCertificates: /etc/ca.pem",
+            "",
+            "'*.example'",
+            Sent::Nothing,
+        ),
+        ("", "", "'*.example'", Sent::Tls),
+        (
+            "insecureSkipVerify: true",
+            "insecureSkipVerify: true",
+            "'*.example'",
+            Sent::Tls,
+        ),
+        ("", "insecureSkipVerify: true", "bank.example", Sent::Tls),
+    ] {
+        let rules = tls("acme", tenants) + &tls("shop", hosts).replace("bank.example", host);
+        assert_eq!(
+            sent(&Cluster::of(&format!("{shared}{rules}"))),
+            expected,
+            "{rules}"
+        );
+    }
+}

@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Refuses plaintext to a host for which an object asks for TLS, although another takes precedence or it cannot be applied.
+//! Refuses plaintext, or TLS with fewer checks, to a host for which an object asks for TLS, although another takes precedence or it cannot be applied.
 
 use std::iter;
 
 use kinds::Kind;
-use proto::waypoint::Protocol;
+use proto::waypoint::{Protocol, Tls, TrafficPolicy};
 
 use super::{DestinationPort, DestinationRule, MergedRules};
 use crate::index::routes::backend_tls::{mistaken_tls_policy, policy_of_service, targets_of_host};
@@ -109,6 +109,51 @@ impl DestinationPort<'_> {
         Err(ResolveError::new(ResolveError::PROTOCOL, message))
     }
 
+    /// Refuses the TLS of a wildcard rule if it leaves out a check of the server that the host's namespace or the operator
+    /// asks for. A rule for exactly this host is a decision about it, and applies.
+    pub(super) fn check_verification(
+        self,
+        state: &State,
+        policy: &TrafficPolicy,
+        subset: Option<&str>,
+    ) -> Result<(), ResolveError> {
+        let Some(applied) = &policy.tls else {
+            return Ok(());
+        };
+        let winners = self.competing_rules(state);
+        let Some((winner, _)) = winners
+            .first()
+            .filter(|(_, rule)| rule.host.as_deref() != Some(self.host))
+        else {
+            return Ok(());
+        };
+
+        let at_home = DestinationPort {
+            client: self.namespace,
+            waypoint: None,
+            ..self
+        };
+        let mut overridden = at_home.competing_rules(state);
+        overridden.retain(|(name, _)| *name.namespace == *self.namespace);
+        overridden.extend(self.overridden_operator_rules(state));
+        let stricter = overridden.into_iter().find(|(name, rule)| {
+            name.namespace != winner.namespace
+                && rule
+                    .tls(self.port, subset)
+                    .is_some_and(|wanted| omits_a_check(applied, &wanted))
+        });
+        let Some((name, _)) = stricter else {
+            return Ok(());
+        };
+
+        let message = format!(
+            "{} verifies the certificate of {}, but cannot be applied: the wildcard rule {winner} takes precedence, and checks less",
+            name.key(Kind::DestinationRule),
+            self.host
+        );
+        Err(ResolveError::new(ResolveError::PROTOCOL, message))
+    }
+
     /// Whether the rule that applies is for exactly this host, and turns TLS off.
     fn declines_tls(self, state: &State) -> bool {
         let applied = self.competing_rules(state);
@@ -198,6 +243,15 @@ impl DestinationPort<'_> {
         }
         Ok(())
     }
+}
+
+fn omits_a_check(applied: &Tls, wanted: &Tls) -> bool {
+    let has_names = |tls: &Tls| !tls.subject_alt_names.is_empty();
+    let has_roots = |tls: &Tls| !tls.authorities.is_empty() || !tls.given_authorities.is_empty();
+    !wanted.insecure_skip_verify
+        && (applied.insecure_skip_verify
+            || (has_names(wanted) && !has_names(applied))
+            || (has_roots(wanted) && !has_roots(applied)))
 }
 
 /// TLS for a port that the host does not have. As in Istio it has no effect, and the usual cause is a `targetPort`.
