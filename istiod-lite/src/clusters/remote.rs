@@ -110,7 +110,7 @@ pub(super) fn adopt(state: &SharedState, stored: &StoredInput) -> Option<Changes
         return None;
     }
 
-    let update = Update::from_stored(&stored.value).inspect_err(|error| {
+    let update = Update::from_stored(cluster, &stored.value).inspect_err(|error| {
         tracing::warn!(input = %stored.input, %error, "stored exports are invalid, continuing without them");
     });
     let update = update.ok()?;

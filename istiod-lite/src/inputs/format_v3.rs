@@ -57,7 +57,7 @@ async fn the_stored_exports_are_read() {
     let mut index = index.with_multi_cluster(true);
     index.apply_remote(
         &stored.input.name,
-        Update::from_stored(&stored.value).unwrap(),
+        Update::from_stored(&stored.input.name, &stored.value).unwrap(),
     );
 
     let summary = index.remote_summary("Kubernetes-2").unwrap();

@@ -16,8 +16,6 @@ use bytes::Bytes;
 use model::NamespacedName;
 use model::output::xds::{Content, ResourceChange, ResourceKey, ResourceType, ResourceVersion};
 use parking_lot::{RwLock, RwLockReadGuard};
-use prost::Message as _;
-use proto::ads::{DeltaDiscoveryResponse, Resource, ResourceBody};
 use tokio::sync::watch;
 
 use self::lookup::AddressIndex;
@@ -34,10 +32,7 @@ const MAX_IDLE_WAYPOINTS: usize = 1024;
 pub struct CachedResource {
     /// Its version.
     pub version: ResourceVersion,
-    /// A response that has only this resource.
-    pub(super) encoded: Bytes,
-    /// Where the serialized resource is in it.
-    body: std::ops::Range<u32>,
+    pub(super) body: Bytes,
     changed_at: u64,
 }
 
@@ -49,55 +44,18 @@ impl std::fmt::Debug for CachedResource {
 }
 
 impl CachedResource {
-    fn new(kind: ResourceType, name: &str, body: Bytes, changed_at: u64) -> Self {
-        let (version, body_len) = (ResourceVersion::from_body(&body), body.len());
-        let encoded = encode_resource(kind, name, version, body, Vec::new());
-        // Fields are encoded in the order of their numbers, so only the name follows the body.
-        let name_field = Resource {
-            name: name.to_owned(),
-            ..Resource::default()
-        };
-        let body_end = encoded.len() - name_field.encoded_len();
-        let offset = |at| {
-            u32::try_from(at).expect("broken invariant: a protobuf message is smaller than 4 GiB")
-        };
+    pub(super) fn new(body: Bytes, changed_at: u64) -> Self {
         Self {
-            version,
-            body: offset(body_end - body_len)..offset(body_end),
-            encoded,
+            version: ResourceVersion::from_body(&body),
+            body,
             changed_at,
         }
     }
 
     /// The serialized resource.
     pub fn body(&self) -> &[u8] {
-        &self.encoded[self.body.start as usize..self.body.end as usize]
+        &self.body
     }
-}
-
-/// Encodes a response that has only this resource.
-pub(super) fn encode_resource(
-    kind: ResourceType,
-    name: &str,
-    version: ResourceVersion,
-    body: Bytes,
-    aliases: Vec<String>,
-) -> Bytes {
-    let resource = Resource {
-        aliases,
-        name: name.to_owned(),
-        version: version.to_string(),
-        resource: Some(ResourceBody {
-            type_url: kind.url().to_owned(),
-            value: body,
-        }),
-        ..Resource::default()
-    };
-    let response = DeltaDiscoveryResponse {
-        resources: vec![resource],
-        ..DeltaDiscoveryResponse::default()
-    };
-    response.encode_to_vec().into()
 }
 
 /// All resources of one type.
@@ -191,9 +149,9 @@ impl ResourceTable {
     }
 
     /// An unknown resource keeps its last content, so that new clients get it too.
-    fn apply(&mut self, generation: u64, kind: ResourceType, name: Arc<str>, content: Content) {
+    fn apply(&mut self, generation: u64, name: Arc<str>, content: Content) {
         let entry = match content {
-            Content::Present(body) => Some(CachedResource::new(kind, &name, body, generation)),
+            Content::Present(body) => Some(CachedResource::new(body, generation)),
             Content::Absent => None,
             Content::Unknown => {
                 if self.live.get(&name).is_none() {
@@ -252,7 +210,7 @@ impl TypeTables {
             name,
         } = key;
         let waypoint = match (kind.is_per_gateway(), waypoint) {
-            (false, _) => return self.shared.apply(generation, kind, name, content),
+            (false, _) => return self.shared.apply(generation, name, content),
             (true, Some(waypoint)) => waypoint,
             // A per-gateway resource without a gateway has no recipient.
             (true, None) => return,
@@ -266,7 +224,7 @@ impl TypeTables {
                 horizon,
                 ..ResourceTable::default()
             });
-        table.apply(generation, kind, name, content);
+        table.apply(generation, name, content);
         let is_idle = |table: &ResourceTable| table.is_empty() && table.unknown.is_empty();
         if !is_idle(table) {
             return;
@@ -558,19 +516,6 @@ mod tests {
         cache.publish(vec![]);
         cache.publish(vec![]);
         assert_eq!(cache.read().generation(), 1);
-    }
-
-    #[test]
-    fn the_body_is_found_in_the_encoded_resource() {
-        for (name, body) in [
-            ("a", "body"),
-            ("", "body"),
-            ("a", ""),
-            (&"n".repeat(200), "b"),
-        ] {
-            let entry = CachedResource::new(ResourceType::Address, name, body.into(), 1);
-            assert_eq!(entry.body(), body.as_bytes());
-        }
     }
 
     #[test]

@@ -1,8 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A delta xDS response that refers to the cache's encoded resources instead of copying them. No I/O.
+//! A delta xDS response that refers to the cache's resources instead of copying them. No I/O.
 //!
 //! Concatenated protobuf messages decode as one, so a response is sent as its resources, its other fields and its
 //! removals, one after the other. It stays one message: proxies become ready on the first response of each type.
+
+mod envelope;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -12,9 +14,10 @@ use model::output::xds::ResourceType;
 use prost::Message as _;
 use proto::ads::DeltaDiscoveryResponse;
 
+use self::envelope::Envelope;
 use super::budget::text_bytes;
+use super::cache::CachedResource;
 use super::cache::pages::Selection;
-use super::cache::{CachedResource, encode_resource};
 use super::grpc::OutgoingMessage;
 
 /// A response of a type that is served.
@@ -54,20 +57,16 @@ impl Response {
             aliases,
             tombstones,
         } = self;
-        let with_aliases = move |name: &str, entry: &CachedResource| {
-            let aliases = aliases.get(name)?.clone();
-            let body = entry.encoded.slice_ref(entry.body());
-            Some(encode_resource(kind, name, entry.version, body, aliases))
-        };
-        let updated_len = updated.iter().map(|(name, entry)| {
-            with_aliases(name, entry).map_or(entry.encoded.len(), |encoded| encoded.len())
-        });
+        let updated_len = updated
+            .iter()
+            .map(|(name, entry)| Envelope::new(kind, name, entry, &aliases).encoded_len());
         let removed_len = tombstones.iter().map(|(name, _)| removal(name).len());
         let fields = Bytes::from(fields.encode_to_vec());
         let len = fields.len() + updated_len.chain(removed_len).sum::<usize>();
-        let updated = updated.into_map(move |name, entry| {
-            with_aliases(name, entry).unwrap_or_else(|| entry.encoded.clone())
-        });
+
+        let updated = updated
+            .into_map(move |name, entry| Envelope::new(kind, name, entry, &aliases).encode())
+            .flatten();
         let removed = tombstones.into_map(|name, _| removal(name));
         OutgoingMessage::new(len, updated.chain([fields]).chain(removed))
     }

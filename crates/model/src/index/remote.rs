@@ -18,6 +18,7 @@ mod findings;
 pub(crate) mod gateways;
 mod members;
 mod mesh_pods;
+mod object;
 mod reducer;
 mod shared;
 mod stored;
@@ -50,8 +51,8 @@ impl Index {
         }
     }
 
-    /// Applies a change of a remote cluster's exports. Ignored for this cluster's own name, whose workloads it would
-    /// replace, and while multi-cluster support is off.
+    /// Applies a change of a remote cluster's exports, which must have been created for that name. Ignored for this
+    /// cluster's own name, whose workloads it would replace, and while multi-cluster support is off.
     pub fn apply_remote(&mut self, cluster: &str, mut update: Update) -> Changes {
         if let Some(topology) = &mut update.topology {
             let settings = &self.state.settings;

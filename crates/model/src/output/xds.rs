@@ -129,6 +129,11 @@ impl ResourceVersion {
         Self(xxh64(body, 0))
     }
 
+    /// The number of hexadecimal digits in its text form.
+    pub fn text_len(self) -> usize {
+        (self.0 | 1).ilog2() as usize / 4 + 1
+    }
+
     /// The version to show or store. For a plugin it is the generation, because a weak password could be guessed from
     /// the hash of its bytes.
     pub fn public(self, kind: ResourceType, body: &[u8]) -> String {

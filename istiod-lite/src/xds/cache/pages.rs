@@ -164,9 +164,13 @@ impl<V> Selection<V> {
         self.masks.len() * size_of::<(Page<V>, u64)>()
     }
 
+    fn mask(&self, at: usize) -> u64 {
+        self.masks.get(at).copied().unwrap_or(u64::MAX)
+    }
+
     /// The selected entries of one page.
     fn page(&self, at: usize) -> impl Iterator<Item = (&Arc<str>, &V)> {
-        let mask = self.masks.get(at).copied().unwrap_or(u64::MAX);
+        let mask = self.mask(at);
         let entries = self.pages[at].iter().enumerate();
         entries
             .filter(move |(slot, _)| mask & (1 << slot) != 0)
@@ -190,11 +194,13 @@ impl<V> Selection<V> {
         (0..self.pages.len()).flat_map(|at| self.page(at))
     }
 
-    /// Converts the entries one page at a time.
+    /// Converts each entry when it is reached.
     pub(crate) fn into_map<T>(self, convert: impl Fn(&str, &V) -> T) -> impl Iterator<Item = T> {
-        (0..self.pages.len()).flat_map(move |at| {
-            let converted = self.page(at).map(|(name, value)| convert(name, value));
-            converted.collect::<Vec<_>>()
+        (0..self.pages.len() * MAX_PAGE_ENTRIES).filter_map(move |position| {
+            let at = position / MAX_PAGE_ENTRIES;
+            let slot = position % MAX_PAGE_ENTRIES;
+            let (name, value) = self.pages[at].get(slot)?;
+            (self.mask(at) & (1 << slot) != 0).then(|| convert(name, value))
         })
     }
 }
@@ -241,6 +247,8 @@ mod tests {
         }
         for (selection, expected) in selections {
             assert_eq!(owned(selection.iter()), expected);
+            let converted = selection.into_map(|name, value| (Arc::from(name), *value));
+            assert_eq!(Vec::from_iter(converted), expected);
         }
     }
 

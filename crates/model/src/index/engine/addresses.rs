@@ -3,28 +3,33 @@
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
+use std::sync::LazyLock;
 
 use ipnet::IpNet;
 
 use super::Work;
-use super::tracking::{Part, Tracker};
+use super::tracking::Tracker;
 
 /// A reader of an empty range depends on the longest of these prefixes that contains it.
 const PREFIX_LENGTHS: [u8; 3] = [0, 8, 16];
+
+/// Tracks single addresses for all indexes. A reader usually looks an address up in each of them, and then costs one
+/// recorded read instead of five.
+static ADDRESSES: LazyLock<Tracker> = LazyLock::new(Tracker::default);
 
 /// The owners of each address.
 #[derive(Debug)]
 pub(crate) struct AddressIndex<V> {
     /// Each list is sorted.
     owners: BTreeMap<IpAddr, Vec<V>>,
-    tracker: Tracker,
+    prefixes: Tracker,
 }
 
 impl<V> Default for AddressIndex<V> {
     fn default() -> Self {
         Self {
             owners: BTreeMap::new(),
-            tracker: Tracker::default(),
+            prefixes: Tracker::default(),
         }
     }
 }
@@ -32,7 +37,7 @@ impl<V> Default for AddressIndex<V> {
 impl<V: Ord + Clone> AddressIndex<V> {
     /// The owners of an address, in order.
     pub(crate) fn get(&self, ip: IpAddr) -> &[V] {
-        self.tracker.read(Part::Key(ip));
+        ADDRESSES.read(ip);
         self.owners.get(&ip).map_or(&[], Vec::as_slice)
     }
 
@@ -44,17 +49,15 @@ impl<V: Ord + Clone> AddressIndex<V> {
             .next()
         {
             // The answer holds for as long as this address has an owner.
-            self.tracker.read(Part::Key(*ip));
+            ADDRESSES.read(ip);
             return true;
         }
 
         let length = PREFIX_LENGTHS
             .into_iter()
             .rfind(|length| *length <= range.prefix_len());
-        self.tracker.read(Part::Group(prefix(
-            range.addr(),
-            length.unwrap_or_default(),
-        )));
+        self.prefixes
+            .read(prefix(range.addr(), length.unwrap_or_default()));
         false
     }
 
@@ -76,7 +79,7 @@ impl<V: Ord + Clone> AddressIndex<V> {
             if owners.is_empty() {
                 self.owners.remove(ip);
             }
-            self.tracker.write(Part::Key(*ip), work);
+            ADDRESSES.write(ip, work);
         }
 
         for ip in after {
@@ -87,9 +90,9 @@ impl<V: Ord + Clone> AddressIndex<V> {
             if let Err(position) = owners.binary_search(owner) {
                 owners.insert(position, owner.clone());
             }
-            self.tracker.write(Part::Key(*ip), work);
+            ADDRESSES.write(ip, work);
             for length in PREFIX_LENGTHS {
-                self.tracker.write(Part::Group(prefix(*ip, length)), work);
+                self.prefixes.write(prefix(*ip, length), work);
             }
         }
     }

@@ -2,7 +2,6 @@
 //! The exports of each remote cluster.
 
 use std::collections::BTreeSet;
-use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -11,6 +10,7 @@ use kinds::Kind;
 use super::derive::RemoteWorkloads;
 use super::exports::{Endpoint, ExportedService, Topology, Update};
 use super::mesh_pods::{Bucket, MeshPod, MeshPods};
+use super::object::RemoteObject;
 use super::shared::SharedNames;
 use crate::index::engine::{AddressIndex, Links, Table, Work};
 use crate::index::state::{Component, State};
@@ -32,30 +32,6 @@ pub(crate) struct RemoteClusters {
 }
 
 impl Component for RemoteClusters {}
-
-/// An object of a remote cluster.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord, Hash)]
-pub(crate) struct RemoteObject {
-    pub(crate) cluster: Arc<str>,
-    pub(crate) kind: Kind,
-    pub(crate) name: NamespacedName,
-}
-
-impl RemoteObject {
-    fn service(cluster: &Arc<str>, name: &NamespacedName) -> Self {
-        Self {
-            cluster: cluster.clone(),
-            kind: Kind::Service,
-            name: name.clone(),
-        }
-    }
-}
-
-impl fmt::Display for RemoteObject {
-    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        write!(f, "{} {} of cluster {}", self.kind, self.name, self.cluster)
-    }
-}
 
 impl RemoteClusters {
     pub(crate) fn ids(&self) -> impl Iterator<Item = &Arc<str>> {
@@ -165,19 +141,11 @@ impl RemoteClusters {
         for (name, service) in update.services {
             self.set_service(RemoteObject::service(id, &name).into(), service, work);
         }
-        let object = |(kind, name)| {
-            let cluster = id.clone();
-            Arc::new(RemoteObject {
-                cluster,
-                kind,
-                name,
-            })
-        };
-        for (key, endpoints) in update.endpoints {
-            self.set_endpoints(object(key), endpoints, work);
+        for ((kind, name), endpoints) in update.endpoints {
+            self.set_endpoints(RemoteObject::new(id, kind, &name).into(), endpoints, work);
         }
-        for (key, pod) in update.mesh_pods {
-            self.set_mesh_pod(object(key), pod, work);
+        for (object, pod) in update.mesh_pods {
+            self.set_mesh_pod(object, pod, work);
         }
     }
 

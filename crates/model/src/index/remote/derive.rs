@@ -10,11 +10,12 @@ use proto::workload as wire;
 use spiffe::{SpiffeId, TrustDomain};
 use wire::load_balancing::Scope;
 
-use super::clusters::{Cluster, RemoteClusters, RemoteObject, find_cluster, remote_claimants};
+use super::clusters::{Cluster, RemoteClusters, find_cluster, remote_claimants};
 use super::exports::{Endpoint, ExportedService};
 use super::gateways::Entrances;
 use super::members::HeadlessMember;
 use super::mesh_pods::{Bucket, MeshPod};
+use super::object::RemoteObject;
 use super::shared::Form;
 use super::waypoints::cluster_waypoints;
 use crate::index::derived::{Derived, Resource};

@@ -11,6 +11,7 @@ use spiffe::SpiffeId;
 
 use super::exports::{Endpoint, ExportedService, Sharing, Topology, Update};
 use super::mesh_pods::MeshPod;
+use super::object::RemoteObject;
 use super::stored;
 use super::waypoints::OwnWaypoint;
 use crate::index::derived::Derived;
@@ -97,7 +98,7 @@ impl Exporter {
         }
     }
 
-    pub(crate) fn set_mesh_pod(&mut self, object: (Kind, NamespacedName), pod: Option<MeshPod>) {
+    pub(crate) fn set_mesh_pod(&mut self, object: Arc<RemoteObject>, pod: Option<MeshPod>) {
         self.update.mesh_pods.insert(object, pod);
     }
 

@@ -9,6 +9,7 @@ use kinds::Kind;
 use proto::workload as wire;
 
 use super::mesh_pods::MeshPod;
+use super::object::RemoteObject;
 use crate::input::gateway_api::network_gateway::NetworkGateway;
 use crate::input::istio::mesh_config::service_scope::ServiceScope;
 use crate::input::kubernetes::service::Service;
@@ -34,8 +35,8 @@ pub struct Update {
     pub(crate) services: BTreeMap<NamespacedName, Option<ExportedService>>,
     /// The endpoints that each Pod, WorkloadEntry or EndpointSlice defines.
     pub(crate) endpoints: BTreeMap<(Kind, NamespacedName), Vec<Endpoint>>,
-    /// `None` removes the pod or machine.
-    pub(crate) mesh_pods: BTreeMap<(Kind, NamespacedName), Option<MeshPod>>,
+    /// `None` removes the pod or machine. The reducer and the index share the key, which is much of a pod's memory.
+    pub(crate) mesh_pods: BTreeMap<Arc<RemoteObject>, Option<MeshPod>>,
 }
 
 impl Update {

@@ -6,11 +6,12 @@ use std::sync::Arc;
 
 use kinds::Kind;
 
-use super::clusters::{Cluster, RemoteObject, find_cluster};
+use super::clusters::{Cluster, find_cluster};
 use super::derive::{Member, collision, is_vip_taken, remote_members};
 use super::exporter::local_topology;
 use super::exports::Endpoint;
 use super::gateways::gateways_to;
+use super::object::RemoteObject;
 use super::shared::{Form, is_dns_label, local_sharing, owner_of, shared_names, sharings};
 use super::waypoints::OwnWaypoint;
 use crate::index::findings::Findings;

@@ -8,8 +8,8 @@ use kinds::Kind;
 use proto::workload as wire;
 
 use super::allocate;
-use super::clusters::RemoteObject;
 use super::derive::identity_of;
+use super::object::RemoteObject;
 use crate::index::state::State;
 use crate::input::kubernetes::service::Service;
 use crate::mesh::network_address;

@@ -11,7 +11,7 @@ use proto::workload as wire;
 
 use xxhash_rust::xxh64::xxh64;
 
-use super::clusters::RemoteObject;
+use super::object::RemoteObject;
 use crate::index::engine::{Tracker, Work};
 use crate::input::istio::workload_entry;
 use crate::input::kubernetes::pod::{self, PodNetwork, PodPhase, Tunnel};

@@ -14,6 +14,7 @@ use kinds::{Event, Kind, Object, ObjectKey};
 use super::exporter::{exported_sharing, local_topology, sharing_with_labels};
 use super::exports::{Interest, Topology, Update};
 use super::mesh_pods::{MeshPod, Template};
+use super::object::RemoteObject;
 use crate::consent::ALL_NAMESPACES;
 use crate::index::engine::{Engine, Work};
 use crate::index::intern::Pool;
@@ -47,6 +48,7 @@ pub struct Relist {
 /// Tracks the exports of one remote cluster. Does no I/O.
 #[derive(Debug)]
 pub struct Reducer {
+    cluster: Arc<str>,
     state: Box<State>,
     engine: Engine,
     work: Work,
@@ -62,7 +64,7 @@ pub struct Reducer {
     reader_network: String,
     /// Whether this cluster is on it, and so exports all its mesh pods.
     is_flat: bool,
-    mesh_pods: BTreeSet<(Kind, NamespacedName)>,
+    mesh_pods: BTreeSet<Arc<RemoteObject>>,
     templates: Pool<Template>,
 }
 
@@ -83,6 +85,7 @@ impl Reducer {
         state.remote.exporter.set_scope(interest.scope, &mut work);
 
         Self {
+            cluster: cluster.into(),
             is_flat: state.network() == interest.network,
             reader_network: interest.network,
             mesh_pods: BTreeSet::new(),
@@ -144,7 +147,12 @@ impl Reducer {
             ..pod
         });
 
-        let key = (kind, name.clone());
+        let key = RemoteObject::new(&self.cluster, kind, name);
+        let key = self
+            .mesh_pods
+            .get(&key)
+            .cloned()
+            .unwrap_or_else(|| key.into());
         if pod.is_some() {
             self.mesh_pods.insert(key.clone());
         } else if !self.mesh_pods.remove(&key) {
@@ -178,9 +186,9 @@ impl Reducer {
 
     /// The objects of a kind that it holds.
     pub fn keys(&self, kind: Kind) -> Vec<ObjectKey> {
-        let mesh_pods = self.mesh_pods.iter().filter(|(of, _)| *of == kind);
+        let mesh_pods = self.mesh_pods.iter().filter(|pod| pod.kind == kind);
         let mut keys = self.stored_keys(kind);
-        keys.extend(mesh_pods.map(|(_, name)| name.key(kind)));
+        keys.extend(mesh_pods.map(|pod| pod.name.key(kind)));
         keys.sort_unstable();
         keys.dedup();
         keys

@@ -10,9 +10,10 @@ use std::sync::Arc;
 use kinds::Kind;
 
 use super::allocate;
-use super::clusters::{RemoteObject, find_cluster};
+use super::clusters::find_cluster;
 use super::exports::Sharing;
 use super::findings::check_shared_services;
+use super::object::RemoteObject;
 use crate::index::derived::Derived;
 use crate::index::engine::{Derivation, Links, Priority, Table, Work};
 use crate::index::findings::Findings;

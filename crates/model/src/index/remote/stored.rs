@@ -11,9 +11,10 @@ use kinds::Kind;
 use prost::Message;
 use proto::workload as wire;
 
-use super::clusters::{RemoteObject, find_cluster};
+use super::clusters::find_cluster;
 use super::exports::{Endpoint, ExportedService, Sharing, Topology, Update};
 use super::mesh_pods::{MeshPod, Template};
+use super::object::RemoteObject;
 use crate::index::state::State;
 use crate::input::gateway_api::network_gateway::{GatewayHost, GatewayRole, NetworkGateway};
 use crate::input::kubernetes::service;
@@ -222,6 +223,7 @@ fn stored_mesh_workloads<'a>(
 }
 
 fn restore_mesh_workload(
+    cluster: &Arc<str>,
     stored: StoredMeshWorkload,
     update: &mut Update,
 ) -> Result<(), StoredExportsError> {
@@ -244,10 +246,9 @@ fn restore_mesh_workload(
             addresses: parsed.map_err(|_| StoredExportsError::Value(addresses))?,
             template: Arc::clone(&template),
         };
-        update.mesh_pods.insert(
-            (kind, NamespacedName::new(namespace.clone(), name)),
-            Some(pod),
-        );
+        let name = NamespacedName::new(namespace.clone(), name);
+        let object = RemoteObject::new(cluster, kind, &name);
+        update.mesh_pods.insert(object.into(), Some(pod));
     }
     Ok(())
 }
@@ -283,7 +284,7 @@ impl Update {
     ///
     /// # Errors
     /// If any part is invalid.
-    pub fn from_stored(bytes: &[u8]) -> Result<Self, StoredExportsError> {
+    pub fn from_stored(id: &str, bytes: &[u8]) -> Result<Self, StoredExportsError> {
         let cluster = StoredCluster::decode(bytes)?;
         let mut update = Self {
             replaces_all: true,
@@ -313,8 +314,9 @@ impl Update {
             gateways,
             ingresses: cluster.ingresses.into_iter().collect(),
         });
+        let id = Arc::from(id);
         for stored in cluster.mesh_workloads {
-            restore_mesh_workload(stored, &mut update)?;
+            restore_mesh_workload(&id, stored, &mut update)?;
         }
 
         for stored in cluster.services {

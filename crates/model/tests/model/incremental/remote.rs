@@ -230,7 +230,7 @@ fn check(batches: Vec<Vec<Step>>) -> Result<(), TestCaseError> {
         let (mut restarted, mut restored) = (new_index(), ClientState::default());
         restored.apply(restarted.apply(local.values().cloned().map(Event::Applied)));
         for (cluster, stored) in index.stored_exports() {
-            let update = Update::from_stored(&stored).expect("valid exports");
+            let update = Update::from_stored(cluster, &stored).expect("valid exports");
             restored.apply(restarted.apply_remote(cluster, update));
         }
         prop_assert_eq!(&restored, &client);
