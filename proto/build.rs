@@ -2,7 +2,7 @@
 //! Compiles the schemas with protox, so that building needs no protoc.
 
 /// Every schema, by owner.
-const SCHEMAS: [&str; 23] = [
+const SCHEMAS: [&str; 24] = [
     "istio/workload.proto",
     "istio/security.proto",
     "istio/zds.proto",
@@ -16,6 +16,7 @@ const SCHEMAS: [&str; 23] = [
     "mesh/gateway_policy.proto",
     "mesh/inbound_policy.proto",
     "mesh/machine.proto",
+    "mesh/network_policy.proto",
     "mesh/plugin.proto",
     "mesh/waypoint.proto",
     "mesh/waypoint_policy.proto",
@@ -38,7 +39,9 @@ const SHARED_BYTES: [&str; 5] = [
 ];
 
 /// Rarely set fields, boxed to keep their messages small.
-const BOXED: [&str; 6] = [
+const BOXED: [&str; 8] = [
+    ".istio.workload.Workload.network_policy",
+    ".istio.security.Authorization.network_policy",
     ".istio.workload.Service.cluster_waypoints",
     ".culvert.waypoint.HttpFilter.kind.external_auth",
     ".culvert.waypoint.Service.other_ports",

@@ -11,6 +11,7 @@ mod finding;
 pub(crate) mod inject;
 pub(crate) mod ipam;
 pub(crate) mod migrate;
+pub(crate) mod network_policies;
 pub(crate) mod ps;
 pub(crate) mod stat;
 pub(crate) mod tap;

@@ -71,7 +71,7 @@ enum Command {
         /// NAMESPACE/POD, or an address
         #[arg(required_unless_present = "policy")]
         source: Option<String>,
-        /// A service name, an address or NAMESPACE/POD; add :PORT if it has several ports
+        /// A service name, an address or NAMESPACE/POD; add :PORT if it has several ports, or :PORT/udp for UDP
         #[arg(required_unless_present = "policy")]
         destination: Option<String>,
         #[command(flatten)]
@@ -115,6 +115,12 @@ enum Command {
         after_help = "Examples:\n  ambient waypoint apply --namespace shop --enroll-namespace --wait\n  ambient waypoint status --all-namespaces\n  ambient waypoint delete waypoint --namespace shop"
     )]
     Waypoint(waypoint::Action),
+    /// Prepares a CNI that enforces NetworkPolicy for the mesh
+    #[command(
+        subcommand,
+        after_help = "Example:\n  ambient network-policy generate | kubectl apply -f -"
+    )]
+    NetworkPolicy(commands::network_policies::Action),
     /// Adds machines outside Kubernetes to the mesh
     #[command(
         subcommand,
@@ -172,6 +178,7 @@ fn main() -> ExitCode {
         Command::Check { args } => Ok(check::run(&args)),
         Command::Analyze(arguments) => analyze::run(&arguments),
         Command::Waypoint(action) => waypoint::run(action),
+        Command::NetworkPolicy(action) => commands::network_policies::run(&action),
         Command::Cluster(action) => commands::cluster::run(&action),
         Command::Ipam(action) => commands::ipam::run(&action),
         Command::Workload(action) => workload::run(&action),

@@ -45,6 +45,16 @@ multiCluster:
   enabled: false
   # The linked clusters that have another trust domain than this one, such as {west: west.example}.
   trustDomains: {}
+networkPolicy:
+  # Whether ztunnels and waypoints enforce Kubernetes NetworkPolicies on the ports and peers inside tunnels
+  # (docs/guides/network-policy.md).
+  enforce: false
+  # Whether the IPAM agent lets tunnels pass, and leaves their traffic to the mesh. On a running cluster, set it only after
+  # `enforce` has been rolled out.
+  passTunnels: false
+udp:
+  # Whether namespaces and pods with the label culvert.io/udp=enabled have their UDP tunnelled (docs/guides/udp.md).
+  enabled: false
 linkerd:
   # Whether the mesh reads Linkerd's resources and annotations, signs with its issuer and serves its sidecars
   # (docs/guides/migrating-from-linkerd.md).
@@ -131,6 +141,9 @@ ipam:
   crds: true
   ipv4: {enabled: true}
   ipv6: {enabled: false}
+  # Whether the agent enforces NetworkPolicies. If it is unset, it does in a new installation. Cilium's
+  # `policyEnforcementMode: never` also turns it off.
+  # k8sNetworkPolicy: {enabled: true}
   operator:
     # They must not overlap the nodes' network, nor before Kubernetes 1.33 the Service range. CIDRs may be added later; the mask
     # sizes cannot change.

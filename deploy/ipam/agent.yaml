@@ -24,12 +24,15 @@ rules:
 - apiGroups: [""]
   resources: [nodes]
   verbs: [get, list, watch]
-# A pod's pool depends on its labels and annotations, and on its namespace's.
+# A pod's pool and policies depend on its labels and annotations, and on its namespace's.
 - apiGroups: [""]
   resources: [pods, namespaces]
   verbs: [get, list, watch]
 - apiGroups: [cilium.io]
   resources: [ciliumpodippools]
+  verbs: [list, watch]
+- apiGroups: [networking.k8s.io]
+  resources: [networkpolicies]
   verbs: [list, watch]
 ---
 apiVersion: rbac.authorization.k8s.io/v1

@@ -134,10 +134,10 @@ rules:
   resources: [secrets]
   verbs: [get]
 - apiGroups: [gateway.networking.k8s.io]
-  resources: [listenersets, referencegrants]
+  resources: [listenersets, referencegrants, udproutes]
   verbs: [list, watch]
 - apiGroups: [gateway.networking.k8s.io]
-  resources: [listenersets/status]
+  resources: [listenersets/status, udproutes/status]
   verbs: [patch]
 - apiGroups: [networking.k8s.io]
   resources: [ingressclasses, ingresses]
@@ -512,10 +512,10 @@ spec:
   - expression: >-
       variables.isNode || (
       object.?status == oldObject.?status
-      && variables.annotations.all(key, key == "ambient.istio.io/redirection"
+      && variables.annotations.all(key, key in ["ambient.istio.io/redirection", "culvert.io/udp-redirection"]
       || variables.oldAnnotations[?key] == optional.of(variables.annotations[key]))
-      && variables.oldAnnotations.all(key, key == "ambient.istio.io/redirection" || key in variables.annotations))
-    message: on a pod, an agent may modify only the annotation ambient.istio.io/redirection
+      && variables.oldAnnotations.all(key, key in ["ambient.istio.io/redirection", "culvert.io/udp-redirection"] || key in variables.annotations))
+    message: on a pod, an agent may modify only the annotation ambient.istio.io/redirection and its counterpart for UDP
     reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1

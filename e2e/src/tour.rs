@@ -8,12 +8,14 @@
 //! - byte counts: from the metrics of the same proxy
 //!
 //! It then sends HTTP requests through a waypoint ([`requests`]) and an ingress gateway ([`ingress`]), and checks what
-//! each hop reports. Last, it replaces both ztunnels under an open connection ([`upgrade`]).
+//! each hop reports. It replaces both ztunnels under an open connection ([`upgrade`]). Last, it enables UDP tunnels and
+//! NetworkPolicy ([`opt_in`]).
 //!
 //! Every result is based on an observation.
 
 mod evidence;
 mod ingress;
+mod opt_in;
 mod requests;
 mod scenarios;
 mod table;
@@ -40,6 +42,9 @@ pub struct TourReport {
     /// The checks of a ztunnel upgrade. There are none on the h2 engine.
     #[serde(rename = "upgrade", default)]
     pub upgrade_checks: Vec<Check>,
+    /// The checks of UDP tunnels and NetworkPolicy. They follow the upgrade, which enables UDP.
+    #[serde(rename = "optIn", default)]
+    pub opt_in_checks: Vec<Check>,
 }
 
 /// The result of checking one feature.
@@ -136,7 +141,9 @@ impl TourReport {
     /// The checks that follow the scenarios.
     pub fn checks(&self) -> impl Iterator<Item = &Check> {
         let requests = self.waypoint_checks.iter().chain(&self.ingress_checks);
-        requests.chain(&self.upgrade_checks)
+        requests
+            .chain(&self.upgrade_checks)
+            .chain(&self.opt_in_checks)
     }
 
     /// Renders the report as a table.
@@ -168,10 +175,16 @@ pub fn run(lab: &LabHandle, mut progress: impl FnMut(&str)) -> Result<TourReport
     let ingress_checks = ingress::run(lab)?;
     progress("an upgrade of both ztunnels under an open connection");
     let upgrade_checks = upgrade::run(lab)?;
+    let mut opt_in_checks = Vec::new();
+    if !upgrade_checks.is_empty() {
+        progress("UDP tunnels and NetworkPolicy");
+        opt_in_checks = opt_in::run(lab)?;
+    }
     Ok(TourReport {
         scenarios,
         waypoint_checks,
         ingress_checks,
         upgrade_checks,
+        opt_in_checks,
     })
 }

@@ -62,6 +62,7 @@ fn up_once_passes_the_tour_and_reports_it_as_json() {
     }
     assert_eq!(tour_report.ingress_checks.len(), 3);
     assert_eq!(tour_report.upgrade_checks.len(), 3);
+    assert_eq!(tour_report.opt_in_checks.len(), 3);
     assert_eq!(
         tour_report.waypoint_checks.len(),
         6,

@@ -31,6 +31,7 @@ macro_rules! targets {
 
 targets![
     admin,
+    capsules,
     certificate,
     cni,
     config,

@@ -17,6 +17,7 @@ mod format_v2;
 mod host;
 mod journal;
 mod metrics;
+mod network_policies;
 mod node_config;
 mod ownership;
 mod pod_upkeep;
@@ -173,7 +174,13 @@ async fn serve(mut config: Config, context: Context) -> anyhow::Result<()> {
         .mode
         .is_cloud()
         .then(|| CloudRouting::start(Arc::clone(&state)));
-    let service = Arc::new(Service::new(Arc::clone(&state), pools.clone(), routing));
+    let policies = network_policies::start(api.as_ref(), &state, &context.metrics).await;
+    let service = Arc::new(Service::new(
+        Arc::clone(&state),
+        pools.clone(),
+        routing,
+        policies,
+    ));
     task::spawn("address expiry", Arc::clone(&service).maintain());
     start_datapath(api.as_ref(), Arc::clone(&state), pools).await;
     pod_upkeep::start(api, Arc::clone(&state), Arc::clone(&service)).await;

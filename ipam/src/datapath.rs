@@ -55,6 +55,7 @@ use crate::rest::{AttachmentKey, Mtu};
 /// How long the first pass waits for the other nodes.
 const LIST_TIMEOUT: Duration = Duration::from_secs(3);
 const FIREWALL_COMMENT: &str = "culvert: pod traffic";
+pub(crate) const POLICY_TABLE: &str = "culvert-network-policy";
 
 /// What this node owns.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -401,7 +402,12 @@ pub(crate) fn remove() -> anyhow::Result<()> {
         failures.into_iter().next().map_or(Ok(()), Err)
     })?;
 
-    for table in [masquerade::TABLE, tunnel::TABLE, source_check::TABLE] {
+    for table in [
+        masquerade::TABLE,
+        tunnel::TABLE,
+        source_check::TABLE,
+        POLICY_TABLE,
+    ] {
         nftables::apply_or_remove(table, None)?;
     }
     Ok(forward::apply(FIREWALL_COMMENT, &[])?)

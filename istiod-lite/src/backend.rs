@@ -332,9 +332,16 @@ fn watch_specs(config: &Config) -> impl Iterator<Item = WatchSpec> {
         .chain(cilium);
     kinds.filter_map(move |kind| match kind {
         kind if kind.is_advisory() && kind.is_istio() => Some(WatchSpec::metadata(*kind)),
+        Kind::NetworkPolicy if installation.enforces_network_policy => {
+            Some(WatchSpec::all(*kind).required())
+        }
         Kind::Namespace | Kind::Node => Some(WatchSpec::metadata(*kind)),
         // A mesh route may reference a Service in any namespace without a ReferenceGrant.
-        Kind::ListenerSet | Kind::ReferenceGrant | Kind::GatewayPolicy if !config.ingress => None,
+        Kind::ListenerSet | Kind::ReferenceGrant | Kind::GatewayPolicy | Kind::UDPRoute
+            if !config.ingress =>
+        {
+            None
+        }
         Kind::Ingress | Kind::IngressClass
             if !config.ingress || config.kubernetes_ingress == Some(false) =>
         {

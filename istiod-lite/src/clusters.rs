@@ -51,11 +51,12 @@ const DEBOUNCE_AFTER: Duration = Duration::from_millis(15);
 /// by one.
 const DEBOUNCE_MAX: Duration = Duration::from_millis(50);
 /// The kinds that are not debounced.
-const ROUTE_KINDS: [Kind; 5] = [
+const ROUTE_KINDS: [Kind; 6] = [
     Kind::HTTPRoute,
     Kind::GRPCRoute,
     Kind::TLSRoute,
     Kind::TCPRoute,
+    Kind::UDPRoute,
     Kind::VirtualService,
 ];
 /// How often policies are checked for different decisions while an Istio ztunnel is connected, and unknown remote

@@ -92,14 +92,6 @@ macro_rules! package {
 }
 
 package! {
-    /// `istio.workload`: workloads and services.
-    workload = "istio.workload"
-}
-package! {
-    /// `istio.security`: authorization policies.
-    security = "istio.security"
-}
-package! {
     /// `istio.workload.zds`: pods handed from the node agent to the node proxy.
     zds = "istio.workload.zds"
 }
@@ -128,7 +120,8 @@ package! {
     waypoint = "culvert.waypoint"
 }
 
-pub use culvert::inbound;
+pub use culvert::{inbound, network_policy};
+pub use istio::{security, workload};
 
 // The generated code refers to other packages by their full path.
 mod culvert {
@@ -138,9 +131,20 @@ mod culvert {
         /// `culvert.inbound`: Linkerd's inbound policy at waypoints.
         inbound = "culvert.inbound"
     }
+    package! {
+        /// `culvert.network_policy`: Kubernetes' NetworkPolicy at proxies.
+        network_policy = "culvert.network_policy"
+    }
 }
 mod istio {
-    pub(crate) use crate::security;
+    package! {
+        /// `istio.workload`: workloads and services.
+        workload = "istio.workload"
+    }
+    package! {
+        /// `istio.security`: authorization policies.
+        security = "istio.security"
+    }
 }
 
 impl std::fmt::Debug for waypoint::RegistryCredentials {

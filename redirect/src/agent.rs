@@ -332,6 +332,13 @@ impl Agent {
                 name,
                 value,
             } => self.annotate(&uid, &namespace, &name, value).await,
+            Step::CheckUdpListeners { sandbox } => self.check_udp_listeners(&sandbox).await,
+            Step::AnnotateUdp {
+                uid,
+                namespace,
+                name,
+                value,
+            } => self.annotate_udp(&uid, &namespace, &name, value).await,
             Step::RemoveSandbox { sandbox } => {
                 let Sandbox {
                     namespace,

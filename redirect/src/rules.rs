@@ -3,11 +3,11 @@
 //!
 //! [`plan`] builds the rules in the types of [`model`]; both are pure. [`program`] enters a network namespace and
 //! applies a plan with [`nftables`], [`routes`] and `conntrack`. [`probes`] exempts kubelet probes from capture,
-//! `dns_listener` detects ztunnel's DNS listener, and `istio` deletes the iptables rules of Istio's agent.
+//! `listeners` detects ztunnel's DNS listener, and `istio` deletes the iptables rules of Istio's agent.
 
 mod conntrack;
-mod dns_listener;
 pub(crate) mod istio;
+mod listeners;
 pub mod plan;
 pub mod probes;
 pub mod program;

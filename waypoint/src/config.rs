@@ -211,6 +211,8 @@ fn gateway_config(reader: &mut Reader<'_>, drain_deadline: Duration) -> GatewayC
         inactivity_timeout: positive_duration(reader, "CONNECTION_INACTIVITY_TIMEOUT"),
         drain_accept_period: reader.duration("DRAIN_ACCEPT_PERIOD"),
         listener_drain_deadline: drain_deadline,
+        udp_idle_timeout: positive_duration(reader, "UDP_IDLE_TIMEOUT"),
+        max_udp_flows: positive_number(reader, "MAX_UDP_FLOWS_PER_LISTENER", 16_384),
     }
 }
 

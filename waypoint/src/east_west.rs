@@ -296,6 +296,7 @@ impl StreamService for Arc<EastWestGateway> {
             }
         };
         let params = TcpRecordParams {
+            protocol: network_policy::Protocol::Tcp,
             conn,
             upstream: upstream.hop.address,
             labels: MetricLabels {

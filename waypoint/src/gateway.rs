@@ -10,6 +10,7 @@
 mod connection;
 pub(crate) mod dump;
 mod handshake;
+mod port;
 mod ports;
 mod readiness;
 mod refusal;
@@ -17,6 +18,7 @@ pub(crate) mod secret;
 mod snapshot;
 mod socket;
 mod tls;
+mod udp;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -32,6 +34,7 @@ use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::warn;
 
+use self::port::Port;
 pub use self::ports::serve;
 pub use self::readiness::serve_readiness;
 use self::refusal::Refusals;
@@ -53,6 +56,10 @@ pub struct GatewayConfig {
     pub drain_accept_period: Duration,
     /// How long connections stay open after their listener is removed.
     pub listener_drain_deadline: Duration,
+    /// How long a UDP flow may go without a datagram in either direction.
+    pub udp_idle_timeout: Duration,
+    /// For each UDP listener.
+    pub max_udp_flows: usize,
 }
 
 /// The state that a gateway's ports and connections share.
@@ -62,7 +69,7 @@ pub struct Gateway {
     snapshot: watch::Sender<Arc<Snapshot>>,
     secrets: Mutex<Secrets>,
     /// The result of the last attempt to bind each port.
-    ports: Mutex<BTreeMap<u16, Result<(), String>>>,
+    ports: Mutex<BTreeMap<Port, Result<(), String>>>,
     /// Why a Gateway or GatewayRoute resource could not be decoded, by its name.
     pub(crate) rejected: Mutex<BTreeMap<String, String>>,
     handshakes: Arc<HandshakeLimiter>,
@@ -73,6 +80,7 @@ pub struct Gateway {
 
 impl Gateway {
     pub fn new(proxy: Arc<Proxy>, config: GatewayConfig, metrics: Metrics) -> Arc<Self> {
+        proxy_core::udp::describe_metrics(&metrics);
         Arc::new(Self {
             snapshot: watch::Sender::default(),
             secrets: Mutex::default(),

@@ -67,6 +67,8 @@ fn frames(times: usize) {
 fn requests(times: usize) {
     let text = |text: &str| Some(text.to_owned());
     let request = ConnectRequest {
+        payload: hbone::wire::Payload::Tcp,
+        caller_address: None,
         authority: "10.1.2.3:8080".parse().unwrap(),
         baggage: Some(Baggage {
             cluster: text("Kubernetes"),

@@ -75,6 +75,8 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     let metrics = bootstrap::install_metrics("ztunnel", &config.node.istio_version)?;
     describe_metrics(&metrics);
     transfer::describe_metrics(&metrics);
+    proxy_core::udp::describe_metrics(&metrics);
+    proxy_core::network_policies::describe_metrics(&metrics);
     let readiness = Readiness::default();
     let state_ready = readiness.register("state manager");
     let pods_ready = readiness.register("workload proxy manager");
@@ -133,6 +135,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
             network: Arc::clone(&config.node.network),
             inpod: config.inpod.clone(),
             same_node: config.same_node.clone(),
+            udp: config.udp,
             socks5: config.socks5,
             socks5_handshake_timeout: config.socks5_handshake_timeout,
             tcp: config.tcp.clone(),

@@ -54,6 +54,8 @@ pub struct Config {
     pub inpod: InPodConfig,
     pub socks5: Socks5,
     pub socks5_handshake_timeout: Duration,
+    /// `None`: no pod can opt in.
+    pub udp: Option<UdpConfig>,
     /// `None`: the DNS proxy is disabled.
     pub dns: Option<DnsConfig>,
     /// Lists the upstream DNS servers, for the DNS proxy and for endpoints that have a hostname.
@@ -247,6 +249,24 @@ pub enum DecisionLog {
     Debug,
 }
 
+/// The limits of a pod's UDP flows.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct UdpConfig {
+    pub idle_timeout: Duration,
+    /// Each for outbound flows, those from tunnels, and those in plaintext.
+    pub max_flows: usize,
+}
+
+impl UdpConfig {
+    fn read(reader: &mut Reader<'_>) -> Option<Self> {
+        let config = Self {
+            idle_timeout: reader.duration("UDP_IDLE_TIMEOUT"),
+            max_flows: reader.number_within("MAX_UDP_FLOWS_PER_POD", 1..=65_536) as usize,
+        };
+        reader.select_by_bool("ENABLE_UDP", Some(config), None)
+    }
+}
+
 impl Config {
     pub fn from_sources(sources: &ConfigSources) -> Result<Self, ConfigError> {
         let mut reader = Reader::new(VARIABLES, &sources.variables);
@@ -302,6 +322,7 @@ impl Config {
             inpod,
             socks5: reader.select_by_bool("UNSTABLE_ENABLE_SOCKS5", Socks5::On, Socks5::Off),
             socks5_handshake_timeout: reader.duration("SOCKS5_HANDSHAKE_TIMEOUT"),
+            udp: UdpConfig::read(&mut reader),
             dns,
             resolv_conf,
             same_node: read::same_node(&mut reader),

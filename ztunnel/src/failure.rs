@@ -23,6 +23,8 @@ pub(crate) enum Failure {
     /// Denied by a policy, or because a policy that the workload references is missing.
     #[error("{1}")]
     Denied(Box<mesh::DenyReason>, Arc<str>),
+    #[error("{0}")]
+    NetworkPolicy(Arc<network_policy::Denial>),
     /// Allowed when it opened, denied after a policy change.
     #[error("connection closed because policy changed: {0}")]
     PolicyChanged(Arc<str>),
@@ -192,6 +194,7 @@ impl Failure {
     pub(crate) fn flag(&self) -> ResponseFlag {
         match self {
             Self::Denied(..)
+            | Self::NetworkPolicy(_)
             | Self::PolicyChanged(_)
             | Self::InboundRejected(InboundRouteError::ClosedPort(_)) => ResponseFlag::Deny,
             Self::Loop(_)

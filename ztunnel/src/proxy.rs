@@ -9,6 +9,7 @@
 //! | [`passthrough`] | 15006 | plaintext to the pod |
 //! | [`linkerd`] | 15006 | Linkerd's mutual TLS to port 4143 of the pod |
 //! | [`dns`] | 15053 | the pod's DNS queries |
+//! | [`udp`] | 15001, 15006, 15008 | the pod's other UDP, if it opts in |
 
 pub(crate) mod connections;
 pub(crate) mod context;
@@ -16,6 +17,7 @@ pub(crate) mod dns;
 pub(crate) mod dry_run;
 pub(crate) mod inbound;
 mod linkerd;
+pub(crate) mod network_policies;
 mod open_routes;
 pub(crate) mod outbound;
 pub(crate) mod passthrough;
@@ -25,3 +27,4 @@ pub(crate) mod socks5;
 mod socks5_reply;
 pub(crate) mod suspended;
 mod throughput_hints;
+pub(crate) mod udp;

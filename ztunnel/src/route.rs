@@ -21,10 +21,12 @@
 //! ```
 
 mod declared;
+pub(crate) mod egress;
 mod gateway;
 mod inbound;
 pub(crate) mod on_demand;
 pub(crate) mod required_keys;
+pub(crate) mod udp;
 mod unresolved;
 
 use std::net::{IpAddr, SocketAddr};
@@ -351,7 +353,7 @@ fn pick_upstream(
             reason,
         });
     }
-    let workload = store.workload_by_ip(&source.network, ip);
+    let workload = store.visible_workload(&source.network, ip, Some(&source.namespace));
     Ok(workload.map(|workload| Upstream {
         workload: workload.clone(),
         port,

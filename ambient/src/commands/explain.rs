@@ -132,12 +132,13 @@ pub(crate) fn table(response: &Explanation) -> String {
         let _written = writeln!(lines, "{name:<12} {value}");
     };
     line("source", &peer(&response.source));
+    let address = match &response.protocol {
+        Some(protocol) => format!("{}/{protocol}", response.destination),
+        None => response.destination.clone(),
+    };
     match &response.service {
-        Some(service) => line(
-            "destination",
-            &format!("{service} at {}", response.destination),
-        ),
-        None => line("destination", &response.destination),
+        Some(service) => line("destination", &format!("{service} at {address}")),
+        None => line("destination", &address),
     }
 
     for (number, hop) in (1..).zip(&response.hops) {
@@ -256,6 +257,7 @@ fn peer(peer: &WorkloadSummary) -> String {
 
 /// The `/debug/explain` path for a ztunnel.
 pub(crate) fn path(source: &str, destination: &str) -> String {
+    let (destination, protocol) = without_protocol(destination);
     let (host, port) = split(destination);
     let mut path = format!(
         "/debug/explain?source={}&destination={}",
@@ -265,7 +267,20 @@ pub(crate) fn path(source: &str, destination: &str) -> String {
     if let Some(port) = port {
         let _written = write!(path, "&port={port}");
     }
+    if let Some(protocol) = protocol {
+        let _written = write!(path, "&protocol={protocol}");
+    }
     path
+}
+
+/// Splits `/udp` from a port. Without a port it would be the name of a pod.
+pub(super) fn without_protocol(destination: &str) -> (&str, Option<&'static str>) {
+    match destination.rsplit_once('/') {
+        Some((rest, suffix)) if suffix.eq_ignore_ascii_case("udp") && split(rest).1.is_some() => {
+            (rest, Some("udp"))
+        }
+        _ => (destination, None),
+    }
 }
 
 /// Parses HOST:PORT, \[IPv6\]:PORT or a bare host.

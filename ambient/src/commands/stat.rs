@@ -122,6 +122,11 @@ fn render(grouping: Grouping, format: Format, rows: &[Row]) -> String {
     };
     headings.extend(columns::RATES.into_iter().chain(columns::LATENCIES));
     headings.extend(columns::CONNECTIONS.into_iter().filter(|_| has_connections));
+    let has_udp = has_connections
+        && rows
+            .iter()
+            .any(|row| row.stats.tcp.is_some_and(|tcp| tcp.udp_flows > 0));
+    headings.extend(has_udp.then_some("UDP_FLOWS"));
     headings.extend(columns::WIDE.into_iter().filter(|_| is_wide));
     let cells = |row: &Row| {
         let (namespace, name) = (row.name.namespace.clone(), row.name.name.clone());
@@ -138,6 +143,7 @@ fn render(grouping: Grouping, format: Format, rows: &[Row]) -> String {
         cells.extend(columns::rates(&row.stats));
         cells.extend(columns::latencies(&row.stats));
         cells.extend(columns::connections(&row.stats));
+        cells.extend(has_udp.then(|| or_dash(row.stats.tcp.map(|tcp| tcp.udp_flows))));
         cells.extend(columns::wide(&row.stats));
         cells.truncate(headings.len());
         cells

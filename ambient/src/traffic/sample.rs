@@ -97,6 +97,7 @@ struct Series {
     subject: usize,
     measure: Measure,
     is_denial: bool,
+    is_udp: bool,
     value: f64,
 }
 
@@ -105,6 +106,7 @@ struct Series {
 struct Closed {
     ever: u64,
     ever_failed: u64,
+    ever_udp: u64,
     /// In the window.
     failed: u64,
 }
@@ -177,6 +179,7 @@ impl Sample {
             subject: *self.subjects.entry(subject).or_insert(next),
             measure,
             is_denial: DENIAL_FLAGS.contains(&flags),
+            is_udp: line.label("request_protocol") == Some("udp"),
             value: line.value,
         };
         let mut hasher = DefaultHasher::new();
@@ -230,9 +233,16 @@ impl Sample {
                         .add(bound, count);
                     continue;
                 }
-                Measure::Opened => (tcp.opened, tcp.open) = (count, series.value as u64),
+                Measure::Opened => {
+                    tcp.opened = count;
+                    tcp.open = series.value as u64;
+                    tcp.udp_flows = if series.is_udp { tcp.open } else { 0 };
+                }
                 Measure::Closed { is_failure } => {
                     closed.ever = closed.ever.saturating_add(series.value as u64);
+                    if series.is_udp {
+                        closed.ever_udp = closed.ever_udp.saturating_add(series.value as u64);
+                    }
                     if is_failure {
                         closed.failed = closed.failed.saturating_add(count);
                         closed.ever_failed = closed.ever_failed.saturating_add(series.value as u64);
@@ -253,7 +263,11 @@ impl Sample {
             let (mut stats, closed) = std::mem::take(&mut totals[*index]);
             if let Some(tcp) = &mut stats.tcp {
                 tcp.was_established |= tcp.open > closed.ever_failed;
-                tcp.open = tcp.open.saturating_sub(closed.ever);
+                tcp.udp_flows = tcp.udp_flows.saturating_sub(closed.ever_udp);
+                tcp.open = tcp
+                    .open
+                    .saturating_sub(closed.ever)
+                    .saturating_sub(tcp.udp_flows);
                 // A ztunnel counts a connection that it rejects at once only as failed.
                 let rejected = tcp.failed.saturating_sub(closed.failed);
                 tcp.opened = tcp.opened.saturating_add(rejected);

@@ -72,6 +72,8 @@ impl Requests {
 pub(crate) struct Connections {
     /// At the end of the window.
     pub(crate) open: u64,
+    /// The same for UDP. The other figures count a flow as a connection.
+    pub(crate) udp_flows: u64,
     /// All attempts, so it includes the failed ones.
     pub(crate) opened: u64,
     /// Includes the denied ones.
@@ -113,6 +115,7 @@ impl Stats {
         let Some(other) = other else { return };
         let sum = self.tcp.get_or_insert_default();
         sum.open = sum.open.saturating_add(other.open);
+        sum.udp_flows = sum.udp_flows.saturating_add(other.udp_flows);
         sum.opened = sum.opened.saturating_add(other.opened);
         sum.failed = sum.failed.saturating_add(other.failed);
         sum.denied = sum.denied.saturating_add(other.denied);
@@ -164,6 +167,10 @@ impl Stats {
                 "writeBytesPerSecond": tcp.written.per_second,
             })
         });
-        json!({"requests": requests, "tcp": tcp})
+        let mut all = json!({"requests": requests, "tcp": tcp});
+        if let Some(flows @ 1..) = self.tcp.map(|tcp| tcp.udp_flows) {
+            all["udpFlows"] = flows.into();
+        }
+        all
     }
 }

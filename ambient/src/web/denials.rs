@@ -67,7 +67,7 @@ fn denial(report: &Report, entry: &Failure, topology: &Topology, l7: &L7Config) 
         "proxy": {"kind": proxy.kind.as_str(), "name": proxy.name},
         "source": peer(&source, entry.identity.as_deref(), node_at(&source, topology)),
         "destination": peer(address, None, server),
-        "policy": rule.map(|(policy, _)| policy),
+        "policy": rule.map(|(policy, _)| policy).or_else(|| network_policies(reason)),
         "rule": rule.map(|(_, number)| number),
         "allowPolicies": allow_policies,
         "reason": reason,
@@ -99,6 +99,12 @@ fn deciding_rule(reason: &str) -> Option<(&str, u32)> {
     let (policy, rest) = rest.split_once(" rule")?;
     let mut numbers = rest.get(1..)?.split(|c: char| !c.is_ascii_digit());
     Some((policy, numbers.next()?.parse().ok()?))
+}
+
+/// Reads "not allowed by the ingress rules of NetworkPolicy NAMESPACE/NAME, ...", and keeps the kind.
+fn network_policies(reason: &str) -> Option<&str> {
+    let (_, policies) = reason.split_once(" rules of ")?;
+    policies.starts_with("NetworkPolicy ").then_some(policies)
 }
 
 fn is_implicit(reason: &str) -> bool {

@@ -26,6 +26,33 @@ pub struct Health<P> {
     /// Not in Cilium's API.
     #[serde(default, skip_serializing_if = "Vec::is_empty")]
     pub bgp: Vec<BgpSession>,
+    /// Set if the agent enforces NetworkPolicies. Not in Cilium's API.
+    #[serde(
+        default,
+        rename = "network-policy",
+        skip_serializing_if = "Option::is_none"
+    )]
+    pub network_policy: Option<NetworkPolicyStatus>,
+}
+
+#[derive(Clone, Debug, Default, Serialize, Deserialize)]
+#[serde(default, rename_all = "kebab-case")]
+pub struct NetworkPolicyStatus {
+    /// How many addresses of the node's pods a policy selects.
+    pub isolated_addresses: usize,
+    /// The latest distinct ones, the newest first.
+    pub denied: Vec<DeniedPacket>,
+}
+
+#[derive(Clone, Debug, PartialEq, Eq, Serialize, Deserialize)]
+pub struct DeniedPacket {
+    /// The isolated pod, as `namespace/name`.
+    pub pod: String,
+    pub source: IpAddr,
+    pub destination: IpAddr,
+    /// For example `UDP/53`, or `ICMP`.
+    pub port: String,
+    pub reason: String,
 }
 
 /// A node's session with a BGP peer.

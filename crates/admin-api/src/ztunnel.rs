@@ -45,6 +45,9 @@ pub struct State {
     #[serde(rename = "refusals")]
     pub recent_failures: Vec<Failure>,
     pub ejected_endpoints: Vec<EjectedEndpoint>,
+    /// Absent from a ztunnel that cannot enforce NetworkPolicies.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub enforces_network_policy: Option<bool>,
 }
 
 impl State {
@@ -197,6 +200,9 @@ pub struct Explanation {
     pub service: Option<String>,
     /// The IP:PORT that the client connects to.
     pub destination: String,
+    /// `udp`, or absent for TCP.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub protocol: Option<String>,
     pub hops: Vec<Hop>,
     pub allowed: bool,
     /// The deciding policy verdict or routing error.

@@ -80,6 +80,28 @@ pub const PROBE_SET_V4: &str = "istio-inpod-probes-v4";
 /// The node's set of captured pods' IPv6 addresses, inside [`NAT_TABLE`].
 pub const PROBE_SET_V6: &str = "istio-inpod-probes-v6";
 
+// UDP capture is Culvert's own. It uses the numbers of the three TCP ports.
+
+/// The table that captures UDP, in pods that opt in.
+pub const UDP_TABLE: &str = "culvert-udp";
+/// Takes the application's replies to datagrams from a tunnel. Unlike its other datagrams, they never leave in plaintext.
+pub const UDP_REPLY_PORT: u16 = INBOUND_HBONE_PORT;
+/// Set on each captured datagram. ztunnel's sockets accept no others.
+pub const UDP_CAPTURED_MARK: Mark = Mark {
+    value: 0x2000,
+    mask: 0x2000,
+};
+/// Set on the datagrams that ztunnel passes on unchanged.
+pub const UDP_PASSED_MARK: Mark = Mark {
+    value: 0x53a,
+    mask: 0xfff,
+};
+/// Set on the datagrams that ztunnel delivers from a tunnel.
+pub const UDP_DELIVERED_MARK: Mark = Mark {
+    value: 0x53b,
+    mask: 0xfff,
+};
+
 #[cfg(test)]
 mod tests {
     use super::*;

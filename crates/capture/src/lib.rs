@@ -5,6 +5,7 @@
 //! - [`netns`]: open, enter and identify a network namespace
 //! - [`socket`]: original destination, marks, listeners, original-source client sockets
 //! - [`conntrack`]: the original destination of a redirected UDP datagram
+//! - [`udp`]: receive captured datagrams, and send datagrams between any two addresses
 //! - [`seqpacket`]: packets over a unix socket, with file descriptors
 //! - [`tcp_md5`]: signatures for a TCP connection
 //! - [`tun`]: TUN devices for the links of the test lab
@@ -22,6 +23,7 @@ pub mod seqpacket;
 pub mod socket;
 pub mod tcp_md5;
 pub mod tun;
+pub mod udp;
 pub mod xtables;
 
 pub use netns::{Netns, NetnsId};

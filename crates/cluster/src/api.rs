@@ -83,7 +83,7 @@ impl Api {
 /// Merges the watchers' updates into batches, until the source is dropped.
 async fn run(client: Client, specs: Vec<WatchSpec>, batches: mpsc::Sender<Batch>) {
     let (sender, mut updates) = mpsc::channel(UPDATE_QUEUE_SIZE);
-    let mut cache = ObjectCache::new(specs.iter().map(|spec| spec.kind));
+    let mut cache = ObjectCache::new(&specs);
     let mut watchers = JoinSet::new();
     for spec in specs {
         watchers.spawn(KindWatcher::run(client.clone(), spec, sender.clone()));
@@ -138,6 +138,7 @@ impl Debounce {
                 | Kind::GRPCRoute
                 | Kind::TLSRoute
                 | Kind::TCPRoute
+                | Kind::UDPRoute
                 | Kind::VirtualService
         ) {
             self.route.get_or_insert(now);

@@ -233,7 +233,7 @@ impl StatusWriter {
     }
 
     /// Sets or removes an annotation of the object with this UID. On an API server this ignores field ownership and
-    /// times out after 2 s. In a directory it replaces this manager's whole status file.
+    /// times out after 2 s. In a directory it keeps only the other annotations of this manager's status file.
     pub fn annotate(
         &self,
         object: &ObjectKey,
@@ -252,15 +252,25 @@ impl StatusWriter {
                 });
                 with_object_context(object, result)
             }
-            (StatusBackend::Directory(_), Some(value)) => {
-                let annotations = [(annotation.to_owned(), value.to_owned())].into();
+            (StatusBackend::Directory(root), value) => {
+                let stored = fs::read(self.path(root, object)?).unwrap_or_default();
+                let stored = serde_json::from_slice::<StatusFile>(&stored).ok();
+                let stored = stored.filter(|file| file.uid == uid).unwrap_or_default();
+
+                let mut annotations = stored.metadata.annotations;
+                match value {
+                    Some(value) => annotations.insert(annotation.to_owned(), value.to_owned()),
+                    None => annotations.remove(annotation),
+                };
+                if annotations.is_empty() {
+                    return self.remove(object);
+                }
                 let patch = StatusPatch {
                     annotations,
                     ..StatusPatch::default()
                 };
                 self.write(object, uid, &patch)
             }
-            (StatusBackend::Directory(_), None) => self.remove(object),
         }
     }
 

@@ -125,6 +125,10 @@ impl StreamLease {
         drop(pending);
         let (response, inner) = result.map_err(RequestError::Tunnel)?;
         if response.status() != StatusCode::OK {
+            // The request may succeed on another connection (RFC 9110 §15.5.20).
+            if response.status() == StatusCode::MISDIRECTED_REQUEST {
+                tunnel.retire();
+            }
             return Err(RequestError::Rejected(response.status()));
         }
         let info = TunnelInfo {

@@ -25,6 +25,7 @@
 //! * A peer that sends bulk data or many small frames uses up its poll budget and then yields to other tasks.
 //! * Readable data is sent at once, batched into few frames, records and writes. Nothing is delayed to wait for more.
 
+pub mod datagrams;
 pub mod wire;
 
 mod config;

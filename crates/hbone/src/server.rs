@@ -34,10 +34,13 @@ use crate::role::Role;
 use crate::signals::TunnelSignals;
 use crate::stream::{EngineStream, Stream};
 use crate::suspended::{ResumeError, SuspendedTunnel};
-use crate::wire::{self, Baggage, ConnectRequest, MalformedRequest};
+use crate::wire::{self, Baggage, ConnectRequest, MalformedRequest, Payload};
 
 /// Handles the CONNECT requests of a server.
 pub trait Handler: Send + Sync + 'static {
+    /// Whether it takes requests for [`Payload::Udp`]. If not, they count as malformed.
+    const ACCEPTS_UDP: bool = false;
+
     /// Responds to one stream and, if it accepts, relays it to its end. The future runs in its own task, which is
     /// aborted when the tunnel is terminated.
     fn connect(self: Arc<Self>, incoming: Incoming) -> impl Future<Output = ()> + Send + 'static;
@@ -196,6 +199,16 @@ fn drain_signal(
     })
 }
 
+fn parse_request<H: Handler, B>(
+    request: &http::Request<B>,
+) -> Result<ConnectRequest, MalformedRequest> {
+    let request = ConnectRequest::from_http(request)?;
+    if request.payload == Payload::Udp && !H::ACCEPTS_UDP {
+        return Err(MalformedRequest::Protocol);
+    }
+    Ok(request)
+}
+
 fn log_panic(result: Result<(), tokio::task::JoinError>) {
     if let Err(error) = result
         && error.is_panic()
@@ -236,7 +249,10 @@ impl Incoming {
     /// # Errors
     /// The client has reset the stream, or the tunnel is closed.
     pub fn accept(self, baggage: Option<&Baggage>) -> Result<Stream, TunnelError> {
-        let accepted = wire::accepted(baggage);
+        let mut accepted = wire::accepted(baggage);
+        if self.request.payload == Payload::Udp {
+            wire::announce_capsules(accepted.headers_mut());
+        }
         let inner = match self.response {
             ResponseHandle::Native(mut stream) => {
                 stream.respond(&accepted)?;

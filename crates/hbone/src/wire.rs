@@ -7,6 +7,7 @@
 
 mod authority;
 mod baggage;
+mod connect_udp;
 mod forwarded;
 mod traceparent;
 
@@ -15,6 +16,7 @@ pub use baggage::{Baggage, WorkloadKind};
 pub use forwarded::Forwarded;
 pub use traceparent::TraceParent;
 
+use std::net::IpAddr;
 use std::sync::Arc;
 
 use http::header::{HeaderMap, HeaderName, HeaderValue};
@@ -28,7 +30,9 @@ const BAGGAGE: HeaderName = HeaderName::from_static("baggage");
 const FORWARDED: HeaderName = HeaderName::from_static("forwarded");
 const TRACEPARENT: HeaderName = HeaderName::from_static("traceparent");
 const FORWARDED_NETWORK: HeaderName = HeaderName::from_static("x-forwarded-network");
+const CAPSULE_PROTOCOL: HeaderName = HeaderName::from_static("capsule-protocol");
 const CALLER: HeaderName = HeaderName::from_static("x-culvert-caller");
+const CALLER_ADDRESS: HeaderName = HeaderName::from_static("x-culvert-caller-address");
 const ENFORCED: HeaderName = HeaderName::from_static("x-culvert-enforced");
 const SOURCE: HeaderName = HeaderName::from_static("x-istio-source");
 const ENDPOINT: HeaderName = HeaderName::from_static("x-culvert-endpoint");
@@ -36,11 +40,22 @@ const ENDPOINT: HeaderName = HeaderName::from_static("x-culvert-endpoint");
 /// Maximum length of a metadata header, in bytes; longer ones count as absent.
 const MAX_HEADER: usize = 8 * 1024;
 
+/// What a stream carries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Payload {
+    /// The bytes of a TCP connection.
+    Tcp,
+    /// [Datagrams](crate::datagrams). A client does not wait for the setting of RFC 8441 §3, so it must know that its
+    /// peer accepts them.
+    Udp,
+}
+
 /// An HBONE CONNECT request.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct ConnectRequest {
     /// Where the peer is to connect.
     pub authority: Authority,
+    pub payload: Payload,
     /// The source's metadata, for telemetry. Not authenticated.
     pub baggage: Option<Baggage>,
     /// The client's address and the service that it requested.
@@ -51,6 +66,8 @@ pub struct ConnectRequest {
     pub network: Option<String>,
     /// The identity on whose behalf a waypoint connects. Only as trustworthy as the peer that sends it.
     pub caller: Option<SpiffeId>,
+    /// The address from which that client reached the waypoint, for NetworkPolicies. As trustworthy as `caller`.
+    pub caller_address: Option<IpAddr>,
     /// The digest of the destination's rules that a waypoint enforces on this stream's requests. As trustworthy as `caller`.
     pub enforced: Option<u64>,
     /// What an east-west gateway is asked for besides the service.
@@ -115,6 +132,11 @@ pub enum MalformedRequest {
     /// The authority is missing or invalid.
     #[error("authority: {0}")]
     Authority(#[from] AuthorityError),
+    /// An extended CONNECT that this server does not accept.
+    #[error("its :protocol is not supported here")]
+    Protocol,
+    #[error("the path is not /.well-known/masque/udp/HOST/PORT/")]
+    UdpTarget,
 }
 
 impl ConnectRequest {
@@ -122,11 +144,13 @@ impl ConnectRequest {
     pub fn new(authority: Authority) -> Self {
         Self {
             authority,
+            payload: Payload::Tcp,
             baggage: None,
             forwarded: None,
             traceparent: None,
             network: None,
             caller: None,
+            caller_address: None,
             enforced: None,
             gateway: None,
         }
@@ -134,11 +158,23 @@ impl ConnectRequest {
 
     /// Converts to an HTTP request.
     pub(crate) fn to_http(&self) -> Result<Request<()>, http::Error> {
-        let authority = self.authority.to_string();
-        let uri = Uri::builder().authority(authority).build()?;
         let mut request = Request::new(());
         *request.method_mut() = Method::CONNECT;
-        *request.uri_mut() = uri;
+        match self.payload {
+            Payload::Tcp => {
+                *request.uri_mut() = Uri::builder()
+                    .authority(self.authority.to_string())
+                    .build()?
+            }
+            Payload::Udp => {
+                *request.uri_mut() = connect_udp::uri(&self.authority)?;
+                request
+                    .extensions_mut()
+                    .insert(h2::ext::Protocol::from_static(connect_udp::PROTOCOL));
+                announce_capsules(request.headers_mut());
+            }
+        }
+
         let headers = request.headers_mut();
         if let Some(baggage) = &self.baggage {
             headers.insert(BAGGAGE, baggage.to_header());
@@ -159,6 +195,9 @@ impl ConnectRequest {
         {
             headers.insert(CALLER, value);
         }
+        if let Some(address) = self.caller_address {
+            headers.insert(CALLER_ADDRESS, address.to_string().try_into()?);
+        }
         if let Some(digest) = self.enforced {
             headers.insert(ENFORCED, digest.into());
         }
@@ -173,15 +212,29 @@ impl ConnectRequest {
         if request.method() != Method::CONNECT {
             return Err(MalformedRequest::Method(request.method().as_str().into()));
         }
-        let authority = request.uri().authority().map_or("", |a| a.as_str());
+        let (authority, payload) = match request.extensions().get().map(h2::ext::Protocol::as_str) {
+            None => (
+                request
+                    .uri()
+                    .authority()
+                    .map_or("", |a| a.as_str())
+                    .parse()?,
+                Payload::Tcp,
+            ),
+            Some(connect_udp::PROTOCOL) => (connect_udp::target(request.uri())?, Payload::Udp),
+            Some(_) => return Err(MalformedRequest::Protocol),
+        };
         let headers = request.headers();
         Ok(Self {
-            authority: authority.parse()?,
+            authority,
+            payload,
             baggage: Baggage::from_headers(headers.get_all(BAGGAGE).iter()),
             forwarded: first_value(headers, &FORWARDED).and_then(Forwarded::parse),
             traceparent: first_value(headers, &TRACEPARENT).and_then(TraceParent::parse),
             network: first_value(headers, &FORWARDED_NETWORK).map(str::to_owned),
             caller: single_value(headers, &CALLER).and_then(|caller| caller.parse().ok()),
+            caller_address: single_value(headers, &CALLER_ADDRESS)
+                .and_then(|address| address.parse().ok()),
             enforced: single_value(headers, &ENFORCED).and_then(|digest| digest.parse().ok()),
             gateway: GatewayRequest::read(headers).boxed(),
         })
@@ -195,6 +248,11 @@ pub(crate) fn accepted(baggage: Option<&Baggage>) -> Response<()> {
         response.headers_mut().insert(BAGGAGE, baggage.to_header());
     }
     response
+}
+
+/// RFC 9297 §3.4.
+pub(crate) fn announce_capsules(headers: &mut HeaderMap) {
+    headers.insert(CAPSULE_PROTOCOL, HeaderValue::from_static("?1"));
 }
 
 /// An error response.

@@ -111,6 +111,20 @@ impl Selector {
     }
 }
 
+impl From<Selector> for network_policy::Selector {
+    fn from(selector: Selector) -> Self {
+        let convert = |Requirement { key, operator }| network_policy::Requirement {
+            key,
+            is_negated: matches!(operator, Operator::NotIn(_) | Operator::DoesNotExist),
+            values: match operator {
+                Operator::In(values) | Operator::NotIn(values) => values,
+                Operator::Exists | Operator::DoesNotExist => Vec::new(),
+            },
+        };
+        Self(selector.0.into_iter().map(convert).collect())
+    }
+}
+
 impl FromIterator<Requirement> for Selector {
     fn from_iter<T: IntoIterator<Item = Requirement>>(requirements: T) -> Self {
         Self(requirements.into_iter().collect())

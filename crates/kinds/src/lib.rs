@@ -32,6 +32,7 @@ mod istio;
 mod kubernetes;
 pub mod labels;
 pub mod linkerd;
+pub mod network_policies;
 mod object;
 mod open_enum;
 mod packed;

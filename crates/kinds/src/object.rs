@@ -147,7 +147,7 @@ macro_rules! objects {
             /// The kinds that configure the mesh or a cluster's workloads.
             pub const ALL: &[Self] = &[ $( Self::$kind, )+ ];
             /// The kinds that are read only to report configuration errors. They are not in [`Self::ALL`], and the
-            /// initial sync does not wait for them.
+            /// initial sync does not wait for them. Where NetworkPolicies are enforced, their watch is required instead.
             pub const ADVISORY: &[Self] = &[ $( Self::$advisory, )+ ];
             /// Linkerd's kinds. They are not in [`Self::ALL`], and are watched only if Linkerd support is enabled.
             pub const LINKERD: &[Self] = &[ $( Self::$linkerd, )+ ];
@@ -288,6 +288,7 @@ objects! {
         GRPCRoute, "grpcroutes", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1alpha2"];
         TLSRoute, "tlsroutes", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1alpha3", "v1alpha2"];
         TCPRoute, "tcproutes", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1alpha2"];
+        UDPRoute, "udproutes", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1alpha2"];
         BackendTLSPolicy, "backendtlspolicies", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1alpha3"];
         PeerAuthentication, "peerauthentications", Namespace, with_status, "security.istio.io", ["v1", "v1beta1"];
         AuthorizationPolicy, "authorizationpolicies", Namespace, with_status, "security.istio.io", ["v1", "v1beta1"];
@@ -371,6 +372,7 @@ defects!(
     Telemetry,
     TLSRoute,
     TrafficExtension,
+    UDPRoute,
     VirtualService,
     WasmPlugin,
     WorkloadEntry,
@@ -436,11 +438,11 @@ impl Kind {
         self.group() == SECURITY_GROUP
     }
 
-    /// Whether the kind is a security resource of Istio or Linkerd, a plugin or a GatewayPolicy.
+    /// Whether the kind is a security resource of Istio or Linkerd, a plugin, a GatewayPolicy or a NetworkPolicy.
     pub fn restricts_access(self) -> bool {
         self.is_security()
             || self.is_plugin()
-            || self == Self::GatewayPolicy
+            || matches!(self, Self::GatewayPolicy | Self::NetworkPolicy)
             || self.group() == crate::linkerd::POLICY_GROUP
     }
 
@@ -457,6 +459,7 @@ impl Kind {
             | Self::GRPCRoute
             | Self::TLSRoute
             | Self::TCPRoute
+            | Self::UDPRoute
             | Self::LinkerdHTTPRoute => Some("parents"),
             Self::BackendTLSPolicy => Some("ancestors"),
             _ => None,

@@ -384,6 +384,15 @@ impl DocumentReader<'_> {
             Ok(read) => read,
             Err(failure) => return self.reject(node, path, kind, failure),
         };
+        // Without a misspelt `from`, its rule would allow every peer. kubectl refuses such an object too.
+        if kind == Kind::NetworkPolicy
+            && let Some(defect) = defects
+                .iter()
+                .find(|defect| defect.field.starts_with("spec"))
+        {
+            let reason = format!("{} {}", defect.field, defect.reason);
+            return self.reject(node, path, kind, DecodeError::at(node, &["spec"], reason));
+        }
         let line = self.line(node, path);
         self.items.extend(defects.into_iter().map(|defect| {
             ParsedItem::Finding(Finding {

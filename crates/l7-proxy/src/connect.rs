@@ -38,6 +38,7 @@ use crate::endpoints::{
 use crate::failover;
 use crate::failure::Failure;
 use crate::policy::inbound::InboundCaller;
+use crate::policy::network;
 use crate::policy::request_rules::EndpointRules;
 use crate::proxy::Proxy;
 use crate::state::own_workload;
@@ -117,8 +118,8 @@ pub(crate) async fn connect_for(
         let guard = proxy.endpoints.start_attempt(&dest_state, &picked);
         let (endpoint, domain) = (picked.endpoint(), picked.domain.clone());
         let attempt = async {
-            let resolved = resolve(proxy, downstream, destination, picked).await?;
-            check_request_rules(proxy, downstream, &resolved)?;
+            let mut resolved = resolve(proxy, downstream, destination, picked).await?;
+            authorize(proxy, downstream, &mut resolved)?;
             let options = (&policy.connections, version);
             let connecting = connect_endpoint(proxy, downstream, destination, options, &resolved);
             let connected = match domain {
@@ -165,20 +166,23 @@ pub(crate) async fn connect_for(
     }
 }
 
-/// Denies an opaque connection that a rule with HTTP conditions may match.
-fn check_request_rules(
+/// Denies an opaque connection that no NetworkPolicy allows, or that a rule with HTTP conditions may match.
+fn authorize(
     proxy: &Proxy,
     downstream: &DownstreamPeer,
-    endpoint: &ResolvedEndpoint,
+    endpoint: &mut ResolvedEndpoint,
 ) -> Result<(), Failure> {
     let xds = proxy.state.read();
+    let caller = InboundCaller {
+        identity: downstream.identity.as_ref(),
+        ip: downstream.addr.ip(),
+    };
+    network::authorize(&xds, &proxy.local, caller, endpoint)?;
+
     let Some(rules) = EndpointRules::find(&xds, &endpoint.workload, endpoint.address.port()) else {
         return Ok(());
     };
-    rules.at(endpoint.address).check_connection(InboundCaller {
-        identity: downstream.identity.as_ref(),
-        ip: downstream.addr.ip(),
-    })
+    rules.at(endpoint.address).check_connection(caller)
 }
 
 /// Resolves an endpoint's address and checks that it may be used. For a route from another namespace, the client must
@@ -468,12 +472,14 @@ async fn open_transport(
         UpstreamTransport::Tunnel {
             expected,
             caller,
+            caller_address,
             enforced,
         } => {
             let address = SocketAddr::new(to.ip(), PORT);
             let key = tunnel_key(&proxy.local, expected, address);
             let request = ConnectRequest {
                 caller: caller.clone(),
+                caller_address: *caller_address,
                 enforced: enforced.map(|digest| digest.0),
                 ..request_for(Authority::from(to))
             };

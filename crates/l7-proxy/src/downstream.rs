@@ -111,6 +111,8 @@ impl DownstreamPeer {
             server_name: OnceLock::new(),
             routed: OnceLock::new(),
             endpoint: OnceLock::new(),
+            flow: OnceLock::new(),
+            protocol: network_policy::Protocol::Tcp,
         }
     }
 }
@@ -177,6 +179,11 @@ impl DownstreamConnection {
         let mut attrs = peer.connection_attrs(proxy.local.address);
         if server_name.is_some() || matches!(destination, Destination::Listener(_)) {
             attrs.server_name = server_name.into();
+        }
+        if let Destination::Listener(client) = &destination
+            && client.listener.kind == proto::waypoint::listener::Kind::Udp
+        {
+            attrs.protocol = network_policy::Protocol::Udp;
         }
         if let Some(service) = destination.service() {
             attrs.service = Some(service.key());

@@ -49,34 +49,40 @@ pub struct Client {
 
 /// Serves a connection until it closes.
 pub async fn serve<T: Transport>(proxy: Arc<Proxy>, client: Client, incoming: T) {
-    let local = &proxy.local;
-    let own_labels = |xds: &XdsState| {
-        xds.settings
-            .as_ref()
-            .ok_or(UnservedError::SettingsMissing)?;
-        let labels = WorkloadLabels::from_workload(own_workload(&xds.mesh, local)?);
-        Ok::<_, UnservedError>(labels.with_principal(local.identity.clone()))
-    };
     // Boxed: this future is short-lived, while the connection may last for days.
-    let source = Box::pin(proxy.state.wait_for(CONFIG_WAIT_TIMEOUT, own_labels)).await;
-    let downstream = match source {
-        Ok(source) => client.into_downstream(&proxy, source),
-        Err(error) => {
-            let conn = ConnectionInfo {
-                scheme: client.listener.scheme(),
-                source: client.addr,
-                identity: None,
-                authority: client.local.to_string().into(),
-            };
-            let failure = Failure::from(error);
-            proxy.recorder.record_rejection(&conn, &failure);
-            return incoming.reject(failure.status());
-        }
-    };
-    connection::serve(proxy, downstream, incoming).await;
+    match Box::pin(client.admit(&proxy)).await {
+        Ok(downstream) => connection::serve(proxy, downstream, incoming).await,
+        Err(failure) => incoming.reject(failure.status()),
+    }
 }
 
 impl Client {
+    /// Waits for the gateway's own configuration. A failure has been recorded.
+    pub(crate) async fn admit(self, proxy: &Proxy) -> Result<Downstream, Failure> {
+        let local = &proxy.local;
+        let own_labels = |xds: &XdsState| {
+            xds.settings
+                .as_ref()
+                .ok_or(UnservedError::SettingsMissing)?;
+            let labels = WorkloadLabels::from_workload(own_workload(&xds.mesh, local)?);
+            Ok::<_, UnservedError>(labels.with_principal(local.identity.clone()))
+        };
+        match proxy.state.wait_for(CONFIG_WAIT_TIMEOUT, own_labels).await {
+            Ok(source) => Ok(self.into_downstream(proxy, source)),
+            Err(error) => {
+                let conn = ConnectionInfo {
+                    scheme: self.listener.scheme(),
+                    source: self.addr,
+                    identity: None,
+                    authority: self.local.to_string().into(),
+                };
+                let failure = Failure::from(error);
+                proxy.recorder.record_rejection(&conn, &failure);
+                Err(failure)
+            }
+        }
+    }
+
     fn into_downstream(self, proxy: &Proxy, source: WorkloadLabels) -> Downstream {
         let canonical = |addr: SocketAddr| SocketAddr::new(addr.ip().to_canonical(), addr.port());
         let client_ip = canonical(self.addr).ip();

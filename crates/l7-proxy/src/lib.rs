@@ -11,7 +11,7 @@
 //! | [`downstream`] | what a listener hands over: the client and its byte stream |
 //! | [`connection`] | the entry point: selects or detects the protocol |
 //! | [`gateway`] | the entry point for a client outside the mesh, on a listener of an ingress gateway |
-//! | `http`, `tcp` | the HTTP server and the TCP proxy |
+//! | `http`, `tcp`, [`udp`] | the HTTP server, the TCP proxy, and the flows of a gateway's UDP listeners |
 //! | `request` | the phases of a request, its filters, retries and mirrors |
 //! | [`plugin`] | Wasm plugins: their state, their VMs and their fail strategies |
 //! | [`policy`] | selects and evaluates authorization policies; closes connections after a change |
@@ -52,6 +52,7 @@ pub mod request_history;
 pub mod state;
 mod tcp;
 pub mod telemetry;
+pub mod udp;
 mod upstream;
 
 pub use self::tcp::relay_result;

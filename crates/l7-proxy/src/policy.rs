@@ -8,6 +8,7 @@
 
 pub(crate) mod cross_namespace;
 pub mod inbound;
+pub(crate) mod network;
 pub(crate) mod request_rules;
 pub mod tracker;
 
@@ -48,6 +49,10 @@ pub struct ConnectionAttrs {
     pub routed: OnceLock<Box<CrossNamespaceTcpRoute>>,
     /// The endpoint of an opaque TCP connection, once it has one.
     pub endpoint: OnceLock<mesh::Endpoint>,
+    /// Set with `endpoint`, if NetworkPolicies apply.
+    pub flow: OnceLock<Box<network_policy::Flow>>,
+    /// UDP only at a gateway's listener, where a flow is authorized like a connection.
+    pub protocol: network_policy::Protocol,
 }
 
 /// The result of the L4 check of a connection.
@@ -82,10 +87,12 @@ pub fn decide(policies: &PolicySet, conn: &ConnectionAttrs) -> ConnectionVerdict
 /// Why the GatewayPolicies of its listener refuse a TCP or TLS connection, if they do.
 pub(crate) fn listener_denial(xds: &XdsState, conn: &ConnectionAttrs) -> Option<Arc<str>> {
     let server_name = conn.server_name.get().and_then(Option::as_deref);
-    let policies = xds
-        .listeners
-        .as_ref()?
-        .connection_policies(conn.destination.port(), server_name);
+    let listeners = xds.listeners.as_ref()?;
+    let port = conn.destination.port();
+    let policies = match conn.protocol {
+        network_policy::Protocol::Udp => listeners.flow_policies(port),
+        _ => listeners.connection_policies(port, server_name),
+    };
     Some(
         policies
             .check_address(Some(conn.source_ip))

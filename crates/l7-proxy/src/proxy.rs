@@ -178,6 +178,8 @@ impl Proxy {
             };
             let denial = policy::listener_denial(&xds, attrs);
             let denial = denial.or_else(|| effective.authorize_tcp(attrs).err());
+            let denial =
+                denial.or_else(|| policy::network::recheck(&xds, &self.local, attrs.flow.get()?));
             let denial = denial.or_else(|| attrs.routed.get()?.check(&xds, attrs).err());
             let caller = InboundCaller::from(attrs);
             let denial = denial.or_else(|| caller.connection_denial(&xds, attrs.endpoint.get()?));

@@ -34,7 +34,7 @@ use crate::failure::Failure;
 use crate::labels::MetricLabels;
 use crate::policy::cross_namespace::{CrossNamespaceBackend, CrossNamespaceTcpRoute};
 use crate::policy::inbound::{self, InboundCaller};
-use crate::policy::{EffectivePolicies, listener_denial};
+use crate::policy::{EffectivePolicies, listener_denial, network};
 use crate::state::XdsState;
 use crate::telemetry::{DecisionLog, TcpRecord, TcpRecordParams};
 use crate::upstream::UpstreamStream;
@@ -266,6 +266,18 @@ pub(crate) fn authorize_endpoint(
         .endpoint
         .get_or_init(|| inbound::target(&xds, &upstream.endpoint));
     let caller = InboundCaller::from(attrs);
+    if let Some(flow) = network::flow(
+        &xds,
+        &proxy.local,
+        caller,
+        network::address_of(&upstream.endpoint),
+    ) && let Some(reason) = network::recheck(
+        &xds,
+        &proxy.local,
+        attrs.flow.get_or_init(|| Box::new(flow)),
+    ) {
+        return Err(Failure::Denied(reason));
+    }
     if let Some(policy) = caller.check::<()>(&xds, to, None)? {
         proxy.recorder.record_audit(
             downstream.peer.worker,
@@ -370,7 +382,10 @@ fn listener_backend(xds: &XdsState, client: &ListenerClient) -> Result<Destinati
     })
 }
 
-fn backend_service(xds: &XdsState, to: &route::Destination) -> Result<Arc<Service>, Failure> {
+pub(crate) fn backend_service(
+    xds: &XdsState,
+    to: &route::Destination,
+) -> Result<Arc<Service>, Failure> {
     let (namespace, hostname) = (&to.namespace, &to.hostname);
     let service = xds.mesh.service(namespace, hostname).cloned();
     service.ok_or_else(|| Failure::no_route(format_args!("unknown service {namespace}/{hostname}")))
@@ -426,6 +441,7 @@ pub(crate) async fn relay<T: Transport>(
             },
         });
         let params = TcpRecordParams {
+            protocol: network_policy::Protocol::Tcp,
             conn: peer.connection_info(),
             upstream: endpoint.address,
             labels,

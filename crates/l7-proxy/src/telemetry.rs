@@ -155,6 +155,7 @@ impl ConnectionInfo {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct TcpMetricKey {
     labels: MetricLabels,
+    protocol: network_policy::Protocol,
     /// Metric overrides from the Telemetry API.
     overrides: Option<EvaluatedOverrides>,
 }
@@ -166,10 +167,15 @@ impl Hash for TcpMetricKey {
 }
 
 impl TcpMetricKey {
+    /// `None` for TCP, which Istio's logs do not name.
+    fn other_protocol(&self) -> Option<&'static str> {
+        (self.protocol == network_policy::Protocol::Udp).then_some("udp")
+    }
+
     /// The counter `name` with this response flag; a no-op if an override disables the metric.
     fn counter(&self, recorder: &Recorder, name: &str, flag: Flag) -> Counter {
         let extra = [
-            ("request_protocol", "tcp"),
+            ("request_protocol", self.other_protocol().unwrap_or("tcp")),
             ("response_flags", flag.as_str()),
         ];
         let with_overrides = |labels: &[(&str, &str)]| {
@@ -188,6 +194,8 @@ impl TcpMetricKey {
 
 /// The parameters for opening a [`TcpRecord`].
 pub struct TcpRecordParams {
+    /// A UDP flow counts as a connection.
+    pub protocol: network_policy::Protocol,
     pub conn: ConnectionInfo,
     /// The endpoint's address.
     pub upstream: SocketAddr,
@@ -230,6 +238,7 @@ impl Recorder {
     fn with_reporter(reporter: Reporter, metrics: Metrics, workers: usize) -> Arc<Self> {
         TcpCounters::describe(&metrics);
         proxy_core::failover::describe(&metrics);
+        proxy_core::network_policies::describe_metrics(&metrics);
         for (name, help) in FAMILIES
             .into_iter()
             .chain([EXT_AUTHZ_CHECKS, JWT_REJECTIONS, RATE_LIMITED])
@@ -289,7 +298,11 @@ impl Recorder {
     pub fn open(self: &Arc<Self>, worker: WorkerId, params: TcpRecordParams) -> TcpRecord {
         let overrides = params.metric_overrides();
         let (labels, near) = (params.labels, params.near);
-        let key = TcpMetricKey { labels, overrides };
+        let key = TcpMetricKey {
+            labels,
+            overrides,
+            protocol: params.protocol,
+        };
         let counters = self.counters(worker, &key);
         counters.opened.increment(1);
         TcpRecord {

@@ -111,6 +111,8 @@ impl AddressBatch {
 pub struct PolicyBatch {
     /// Added or replaced, with the keys by which workloads reference them.
     pub policies: Vec<(Arc<str>, Policy)>,
+    /// Added or replaced, with the names of their resources.
+    pub network_policies: Vec<(Arc<str>, network_policy::Policy)>,
     /// Keys, removed after the additions.
     pub removed: Vec<String>,
 }
@@ -127,12 +129,24 @@ impl PolicyBatch {
         };
         let mut rejections = Vec::new();
         for update in updates {
-            match decode("Authorization", update).and_then(from_proto::policy) {
-                Ok(policy) => batch.policies.push((Arc::clone(update.name), policy)),
-                Err(error) => rejections.push(update.reject(&error)),
+            if let Err(error) = batch.add(update) {
+                rejections.push(update.reject(&error));
             }
         }
         (batch, rejections)
+    }
+
+    fn add(&mut self, update: Update<'_>) -> Result<(), ConvertError> {
+        let key = Arc::clone(update.name);
+        let message: proto::security::Authorization = decode("Authorization", update)?;
+        match message.network_policy {
+            Some(policy) => {
+                let policy = from_proto::network_policies::policy(&message.namespace, *policy);
+                self.network_policies.push((key, policy));
+            }
+            None => self.policies.push((key, from_proto::policy(message)?)),
+        }
+        Ok(())
     }
 }
 

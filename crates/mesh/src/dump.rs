@@ -32,6 +32,9 @@ pub struct Dump {
     mesh: api::Mesh<Arc<Workload>, ServiceWithEndpoints, Arc<Policy>>,
     /// Endpoints whose service has not been received, by service key.
     staged_services: BTreeMap<String, Endpoints>,
+    /// As `namespace/name`.
+    #[serde(skip_serializing_if = "std::collections::BTreeSet::is_empty")]
+    network_policies: std::collections::BTreeSet<String>,
 }
 
 impl Dump {
@@ -60,6 +63,11 @@ impl Dump {
                 services,
                 policies: policies.collect(),
             },
+            network_policies: store
+                .network_policies()
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
             staged_services: store
                 .staged()
                 .map(|(key, endpoints)| {
@@ -125,6 +133,8 @@ struct WorkloadDump<'a> {
     #[serde(skip_serializing_if = "is_default")]
     native_tunnel: bool,
     #[serde(skip_serializing_if = "is_default")]
+    udp_tunnel: bool,
+    #[serde(skip_serializing_if = "is_default")]
     east_west_gateway: bool,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     remote_ingresses: Vec<String>,
@@ -175,6 +185,7 @@ impl Serialize for Workload {
             canonical_name: &self.canonical_name,
             canonical_revision: &self.canonical_revision,
             native_tunnel: self.native_tunnel,
+            udp_tunnel: self.udp_tunnel,
             east_west_gateway: self.east_west_gateway,
             remote_ingresses: strings(&self.remote_ingresses),
             remote_name: self.remote_name.as_deref(),

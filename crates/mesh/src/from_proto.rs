@@ -6,6 +6,7 @@
 //! visibility and a workload's type, which fall back to the default as the API specifies. An unparsable value in a
 //! policy match does not reject the policy; it is kept and marked as unparsable.
 
+pub(crate) mod network_policies;
 mod policy;
 mod service;
 mod workload;

@@ -20,6 +20,7 @@ pub(crate) struct Interner {
     services: Pool<[Membership]>,
     localities: Pool<Locality>,
     gateways: Pool<GatewayAddress>,
+    labels: Pool<network_policy::Labels>,
 }
 
 /// A set of interned values. Unreferenced values are swept whenever the set has doubled, so its size stays proportional
@@ -93,7 +94,13 @@ impl Interner {
             remote_name: _,
             member: _,
             linkerd: _,
+            network_policy,
+            udp_tunnel: _,
+            udp_services: _,
         } = template;
+        if let Some(pod) = network_policy {
+            self.labels.intern(&mut Arc::make_mut(pod).namespace_labels);
+        }
         for text in [
             namespace,
             hostname,

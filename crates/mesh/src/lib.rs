@@ -28,11 +28,13 @@ mod from_proto;
 pub mod hash;
 mod intern;
 mod local;
+pub mod network_policies;
 mod pod_uid;
 pub mod policy;
 mod remote_access;
 pub mod service;
 mod store;
+pub mod udp;
 pub mod workload;
 
 #[cfg(test)]

@@ -192,6 +192,9 @@ fn workload(entry: WorkloadEntry, location: &EntryLocation) -> Result<Workload, 
         )
     })?;
     let template = WorkloadTemplate {
+        network_policy: None,
+        udp_tunnel: false,
+        udp_services: Box::default(),
         cluster_id: cluster_id.into(),
         east_west_gateway: false,
         remote_ingresses: Box::default(),

@@ -19,6 +19,7 @@ use crate::address::{GatewayDestination, NamespacedHostname};
 use crate::authorize::PolicySet;
 use crate::batch::{AddressBatch, PolicyBatch};
 use crate::intern::Interner;
+use crate::network_policies::NetworkPolicies;
 use crate::policy::Policy;
 use crate::service::Service;
 use crate::workload::Workload;
@@ -32,6 +33,9 @@ pub struct Store {
     workloads: WorkloadIndex,
     services: ServiceIndex,
     policies: PolicyIndex,
+    network_policies: NetworkPolicies,
+    /// How many workloads have the attributes that those match.
+    labelled_pods: usize,
     identities: HashMap<SpiffeId, IdentityCounts>,
     interner: Interner,
     generation: u64,
@@ -65,7 +69,7 @@ pub struct Changes {
     pub workloads: Vec<Arc<str>>,
     /// Services that were added, changed or removed; not those whose endpoints changed.
     pub services: Vec<NamespacedHostname>,
-    /// Whether any policy was added, changed or removed.
+    /// Whether any policy was added, changed or removed, or a label that NetworkPolicies may match.
     pub policies_changed: bool,
     /// Identities that now need a certificate on this node. Empty if the node name is not set.
     pub identities_added: Vec<SpiffeId>,
@@ -128,8 +132,12 @@ impl Store {
         for (key, policy) in batch.policies {
             pending.policies_changed |= self.policies.insert(key, policy);
         }
+        for (key, policy) in batch.network_policies {
+            pending.policies_changed |= self.network_policies.insert(key, policy);
+        }
         for key in batch.removed {
-            pending.policies_changed |= self.policies.remove(&key);
+            pending.policies_changed |=
+                self.policies.remove(&key) || self.network_policies.remove(&key);
         }
         self.finish(pending)
     }
@@ -159,7 +167,7 @@ impl Store {
     pub fn upsert_policy(&mut self, key: impl Into<Arc<str>>, policy: Policy) -> Changes {
         self.apply_policies(PolicyBatch {
             policies: vec![(key.into(), policy)],
-            removed: Vec::new(),
+            ..PolicyBatch::default()
         })
     }
 
@@ -168,6 +176,7 @@ impl Store {
         let mut kept = Self {
             workloads: self.workloads.empty_clone(),
             policies: std::mem::take(&mut self.policies),
+            network_policies: std::mem::take(&mut self.network_policies),
             generation: self.generation + 1,
             ..Self::default()
         };
@@ -186,7 +195,26 @@ impl Store {
 
     /// The workload with this IP address. Never returns a host-network workload.
     pub fn workload_by_ip(&self, network: &str, address: IpAddr) -> Option<&Arc<Workload>> {
-        self.workloads.by_address(network, address)
+        self.workloads.by_address(network, address, |_| true)
+    }
+
+    /// Like [`Self::workload_by_ip`], but without the endpoints of ServiceEntries that the client does not see.
+    pub fn visible_workload(
+        &self,
+        network: &str,
+        address: IpAddr,
+        client_namespace: Option<&str>,
+    ) -> Option<&Arc<Workload>> {
+        self.workloads.by_address(network, address, |workload| {
+            if !workload.is_entry_endpoint() || workload.services.is_empty() {
+                return true;
+            }
+            workload.services.iter().any(|membership| {
+                let key = &membership.service;
+                self.service(&key.namespace, &key.hostname)
+                    .is_none_or(|service| service.is_visible_to(client_namespace))
+            })
+        })
     }
 
     /// A workload by its own host name.
@@ -268,7 +296,7 @@ impl Store {
         address: IpAddr,
         client: Option<&str>,
     ) -> Option<AddressOwnerRef<'_>> {
-        let workload = self.workload_by_ip(network, address);
+        let workload = self.visible_workload(network, address, client);
         let workload_if = |predicate: fn(&Workload) -> bool| {
             workload
                 .filter(|workload| predicate(workload))
@@ -319,6 +347,24 @@ impl Store {
     pub fn endpoints(&self, service: &Service) -> &[Arc<Workload>] {
         self.services
             .endpoints(&service.namespace, &service.hostname)
+    }
+
+    /// Whether the control plane asks proxies to enforce NetworkPolicies.
+    pub fn enforces_network_policy(&self) -> bool {
+        self.labelled_pods > 0
+    }
+
+    pub fn network_policies(&self) -> &NetworkPolicies {
+        &self.network_policies
+    }
+
+    /// An address, as NetworkPolicies see it.
+    pub fn policy_endpoint(&self, network: &str, ip: IpAddr) -> network_policy::Endpoint {
+        let ip = ip.to_canonical();
+        let pod = self
+            .workload_by_ip(network, ip)
+            .and_then(|workload| workload.network_policy.clone());
+        network_policy::Endpoint { ip, pod }
     }
 
     /// A policy by its key.
@@ -387,6 +433,7 @@ impl Store {
             if **existing == workload {
                 return;
             }
+            pending.policies_changed |= existing.network_policy != workload.network_policy;
             self.take_workload(&workload.uid, pending);
         }
         self.interner.intern_workload(&mut workload);
@@ -396,6 +443,7 @@ impl Store {
             counts.need_cert += usize::from(workload.needs_certificate());
         }
         let workload = Arc::new(workload);
+        self.labelled_pods += usize::from(workload.network_policy.is_some());
         self.workloads.insert(&workload);
         self.services.attach(&workload);
         pending.workloads.push(workload.uid.clone());
@@ -405,6 +453,7 @@ impl Store {
         let Some(workload) = self.workloads.remove(uid) else {
             return false;
         };
+        self.labelled_pods -= usize::from(workload.network_policy.is_some());
         self.services.detach(&workload);
         if self.workloads.is_local(&workload) {
             let counts = self.identity_mut(&workload.identity, pending);

@@ -9,6 +9,7 @@ mod linkerd;
 mod name;
 
 use std::fmt;
+use std::net::IpAddr;
 use std::ops::{Deref, DerefMut};
 use std::sync::Arc;
 
@@ -92,6 +93,12 @@ pub struct WorkloadTemplate {
     pub member: Option<Box<MemberName>>,
     /// Set if it accepts Linkerd's mutual TLS.
     pub linkerd: Option<Arc<Linkerd>>,
+    /// What NetworkPolicies can match. `None` unless it is a pod of this cluster, and the mesh enforces them.
+    pub network_policy: Option<Arc<network_policy::Pod>>,
+    /// Whether its UDP is captured, so that it accepts CONNECT-UDP.
+    pub udp_tunnel: bool,
+    /// The UDP ports whose target port is not the one in `services`.
+    pub udp_services: Box<[Membership]>,
 }
 
 /// A pod's DNS name under a headless Service.
@@ -151,6 +158,9 @@ impl Workload {
             remote_name: None,
             member: None,
             linkerd: None,
+            network_policy: None,
+            udp_tunnel: false,
+            udp_services: Box::default(),
         };
         Self {
             uid: uid.into(),
@@ -192,13 +202,31 @@ impl Workload {
             .map(|m| &m.ports)
     }
 
+    /// One of its addresses, as NetworkPolicies see it.
+    pub fn policy_endpoint(&self, ip: IpAddr) -> network_policy::Endpoint {
+        network_policy::Endpoint {
+            ip: ip.to_canonical(),
+            pod: self.network_policy.clone(),
+        }
+    }
+
     /// Whether its address is user-declared, in a WorkloadEntry, a ServiceEntry or an EndpointSlice.
     pub fn is_declared(&self) -> bool {
-        // A uid is `cluster/group/kind/...`, and this runs for every connection.
+        let rest = self.uid_after_cluster();
+        rest.starts_with(b"/networking.istio.io/") || rest.starts_with(b"/discovery.k8s.io/")
+    }
+
+    /// Whether it is an inline endpoint of a ServiceEntry.
+    pub(crate) fn is_entry_endpoint(&self) -> bool {
+        self.uid_after_cluster()
+            .starts_with(b"/networking.istio.io/ServiceEntry/")
+    }
+
+    /// A uid is `cluster/group/kind/...`. This runs for every connection.
+    fn uid_after_cluster(&self) -> &[u8] {
         let uid = self.uid.as_bytes();
         let cluster = uid.iter().position(|byte| *byte == b'/');
-        let rest = &uid[cluster.unwrap_or(0)..];
-        rest.starts_with(b"/networking.istio.io/") || rest.starts_with(b"/discovery.k8s.io/")
+        &uid[cluster.unwrap_or(0)..]
     }
 
     /// Whether connections to its address use mutual TLS, to itself, its Linkerd sidecar or its waypoint.

@@ -21,6 +21,8 @@ pub struct Installation {
     pub linkerd: Option<linkerd_policy::Settings>,
     /// Whether AuthorizationPolicies may refer to CiliumCIDRGroups.
     pub cidr_groups: bool,
+    /// Whether proxies get the NetworkPolicies, and the labels of pods.
+    pub enforces_network_policy: bool,
     pub consent: Consent,
     /// Whether a request to another cluster passes one waypoint. If not, across networks it passes that of each cluster.
     pub single_waypoint: bool,
@@ -41,6 +43,7 @@ impl Installation {
             revision: revision.cloned(),
             linkerd: None,
             cidr_groups: false,
+            enforces_network_policy: false,
             single_waypoint: true,
             remote_trust_domains: spiffe::RemoteTrustDomains::default(),
         }

@@ -11,6 +11,8 @@ pub const FIELD_MANAGER: &str = "istiod-lite";
 
 /// Annotation set by the node agent: `enabled` once the pod's traffic is captured.
 pub(crate) const REDIRECTION: &str = "ambient.istio.io/redirection";
+/// Annotation set by the node agent: `enabled` while the pod's UDP is captured too.
+pub(crate) const UDP_REDIRECTION: &str = "culvert.io/udp-redirection";
 /// Label of a Namespace or Pod: `ambient` puts pods in the mesh, `none` keeps them out.
 pub(crate) const DATAPLANE_MODE: &str = "istio.io/dataplane-mode";
 /// The GatewayClass of waypoints.

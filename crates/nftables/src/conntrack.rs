@@ -108,7 +108,7 @@ fn udp_destination(entry: &[u8]) -> Option<SocketAddr> {
         .then_some(SocketAddr::new(ip, port))
 }
 
-fn attribute(attributes: &[u8], kind: u16) -> Option<&[u8]> {
+pub(crate) fn attribute(attributes: &[u8], kind: u16) -> Option<&[u8]> {
     let mut position = 0;
     std::iter::from_fn(|| chop_header(attributes, &mut position))
         .find_map(|(header, value)| (header.r#type == kind).then_some(value))

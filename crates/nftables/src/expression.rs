@@ -10,7 +10,7 @@ use std::net::IpAddr;
 
 use self::wire::{Attribute, bytes, data, expression, nested, number, text};
 pub(crate) use self::wire::{Expression, matches_dump};
-use crate::model::{Action, CmpOp, Family, Match, Rule, Set, Transport};
+use crate::model::{Action, CmpOp, Family, Match, Rule, Transport};
 
 const REGISTER: u32 = 1;
 const SECOND_REGISTER: u32 = 2;
@@ -25,10 +25,12 @@ const META_SKUID: u32 = 10;
 const META_NFPROTO: u32 = 15;
 const META_L4PROTO: u32 = 16;
 const CT_STATE: u32 = 0;
+const CT_DIRECTION: u32 = 1;
 const CT_STATUS: u32 = 2;
 const CT_MARK: u32 = 3;
 const CT_ZONE: u32 = 17;
 const IP_CT_DIR_ORIGINAL: u8 = 0;
+const CT_STATE_ESTABLISHED_OR_RELATED: u32 = 0b110;
 const CT_STATE_NEW: u32 = 1 << 3;
 const CT_STATE_UNTRACKED: u32 = 1 << 6;
 const IPS_SRC_NAT: u32 = 1 << 4;
@@ -107,16 +109,24 @@ fn lower_match(condition: &Match, exprs: &mut Vec<Expression>) {
         }
         Match::SourceRange(range) => exprs.extend(match_range(*range, Side::Source)),
         Match::DestinationRange(range) => exprs.extend(match_range(*range, Side::Destination)),
-        Match::SourceIn(set) => exprs.extend(match_set(*set, Side::Source)),
-        Match::DestinationIn(set) => exprs.extend(match_set(*set, Side::Destination)),
+        Match::SourceIn(set) => exprs.extend(match_set(set.name, set.family, Side::Source)),
+        Match::DestinationIn(set) => {
+            exprs.extend(match_set(set.name, set.family, Side::Destination))
+        }
+        Match::SourceInGenerated(set) => {
+            exprs.extend(match_set(&set.to_string(), set.1, Side::Source))
+        }
+        Match::DestinationInGenerated(set) => {
+            exprs.extend(match_set(&set.to_string(), set.1, Side::Destination))
+        }
         Match::SourcePort(transport, op, port) => {
             exprs.extend(match_port(*transport, Side::Source, *op, *port))
         }
         Match::DestinationPort(transport, op, port) => {
             exprs.extend(match_port(*transport, Side::Destination, *op, *port))
         }
-        Match::DestinationPorts(ports) => {
-            exprs.extend(match_transport(Transport::Tcp));
+        Match::DestinationPorts(transport, ports) => {
+            exprs.extend(match_transport(*transport));
             exprs.extend([
                 payload(TRANSPORT_HEADER, TCP_DESTINATION_PORT, 2),
                 cmp(NFT_CMP_GTE, ports.start().to_be_bytes().into()),
@@ -173,10 +183,34 @@ fn lower_match(condition: &Match, exprs: &mut Vec<Expression>) {
             compare(CmpOp::Eq, &id.to_be_bytes()[1..]),
         ]),
         Match::NewConnection => exprs.extend(match_ct_flag(CT_STATE, CT_STATE_NEW)),
+        Match::KnownConnection => {
+            exprs.extend(match_ct_flag(CT_STATE, CT_STATE_ESTABLISHED_OR_RELATED))
+        }
+        Match::Reply => exprs.extend([ct(CT_DIRECTION), compare(CmpOp::Ne, [IP_CT_DIR_ORIGINAL])]),
+        Match::UntrackedIcmpv6 => {
+            exprs.extend(match_ct_flag(CT_STATE, CT_STATE_UNTRACKED));
+            exprs.extend([
+                meta(META_L4PROTO),
+                compare(CmpOp::Eq, [libc::IPPROTO_ICMPV6 as u8]),
+            ]);
+        }
+        Match::UnicastDestination => exprs.extend(match_fib(
+            FIB_DADDR,
+            FIB_RESULT_ADDRTYPE,
+            libc::RTN_UNICAST.into(),
+        )),
+        Match::Rate(rate) => {
+            // packets, seconds, burst
+            let wide = |kind, value: u32| bytes(kind, u64::from(value).to_be_bytes().into());
+            exprs.push(expression(
+                "limit",
+                [wide(1, *rate), wide(2, 1), number(3, *rate)],
+            ));
+        }
         Match::SourceTranslated => exprs.extend(match_ct_flag(CT_STATUS, IPS_SRC_NAT)),
         Match::Family(family) => exprs.extend(match_family(*family)),
-        Match::Tproxy(port) => {
-            exprs.extend(match_transport(Transport::Tcp));
+        Match::Tproxy(transport, port) => {
+            exprs.extend(match_transport(*transport));
             // family, register of the port
             let both_families = number(1, libc::NFPROTO_UNSPEC as u32);
             exprs.extend([
@@ -193,6 +227,14 @@ fn lower_match(condition: &Match, exprs: &mut Vec<Expression>) {
 fn lower_action(action: &Action, exprs: &mut Vec<Expression>) {
     match action {
         Action::Jump(chain) => exprs.push(verdict(vec![number(1, NFT_JUMP), text(2, chain)])),
+        Action::JumpToGenerated(chain) => exprs.push(verdict(vec![
+            number(1, NFT_JUMP),
+            text(2, &chain.to_string()),
+        ])),
+        Action::Log { group, prefix } => exprs.push(expression(
+            "log",
+            [bytes(1, group.to_be_bytes().into()), text(2, prefix)],
+        )),
         Action::Accept => exprs.push(verdict(vec![number(1, NF_ACCEPT)])),
         Action::Drop => exprs.push(verdict(vec![number(1, NF_DROP)])),
         Action::Return => exprs.push(verdict(vec![number(1, NFT_RETURN)])),
@@ -288,15 +330,12 @@ fn nfproto(family: Family) -> u8 {
     }
 }
 
-fn match_set(set: Set, side: Side) -> impl Iterator<Item = Expression> {
+fn match_set(name: &str, family: Family, side: Side) -> impl Iterator<Item = Expression> + use<> {
     // set, source register, flags
-    let lookup = expression(
-        "lookup",
-        [text(1, set.name), number(2, REGISTER), number(5, 0)],
-    );
-    match_family(set.family)
+    let lookup = expression("lookup", [text(1, name), number(2, REGISTER), number(5, 0)]);
+    match_family(family)
         .into_iter()
-        .chain([load_address(set.family, side), lookup])
+        .chain([load_address(family, side), lookup])
 }
 
 fn match_fib(keys: u32, result: u32, expected: u32) -> [Expression; 2] {

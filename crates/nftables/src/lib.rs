@@ -13,8 +13,10 @@ pub mod firewall;
 pub mod forward;
 #[doc(hidden)]
 pub mod fuzzing;
+pub mod generated;
 pub mod legacy;
 pub mod model;
+pub mod packet_log;
 mod ruleset;
 mod transaction;
 
@@ -208,10 +210,10 @@ pub fn sync_set(table: &str, set: Set, members: &SetMembers) -> Result<SyncOutco
     }
     let mut transaction = Transaction::default();
     for stale in stale.chunks(ELEMENTS_PER_MESSAGE) {
-        transaction.delete_elements(table, set, stale);
+        transaction.delete_elements(table, set.name, stale);
     }
     for missing in missing.chunks(ELEMENTS_PER_MESSAGE) {
-        transaction.add_elements(table, set, missing);
+        transaction.add_elements(table, set.name, missing);
     }
     transaction.commit()?;
     Ok(SyncOutcome::Changed)
@@ -395,6 +397,7 @@ fn compare_table(table: &Table, actual: &KernelTable, drift: &mut Vec<Drift>) {
 fn hook_number(hook: Hook) -> u32 {
     match hook {
         Hook::Prerouting => libc::NF_INET_PRE_ROUTING as u32,
+        Hook::Input => libc::NF_INET_LOCAL_IN as u32,
         Hook::Output => libc::NF_INET_LOCAL_OUT as u32,
         Hook::Postrouting => libc::NF_INET_POST_ROUTING as u32,
     }

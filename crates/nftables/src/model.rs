@@ -23,6 +23,26 @@ pub struct Set {
     pub family: Family,
 }
 
+/// Names a set of a [`GeneratedTable`](crate::generated::GeneratedTable).
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct SetId(pub u64, pub Family);
+
+/// Names a chain of such a table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub struct ChainId(pub(crate) u64);
+
+impl fmt::Display for SetId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "{}-{:016x}", ip(self.1), self.0)
+    }
+}
+
+impl fmt::Display for ChainId {
+    fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
+        write!(f, "rules-{:016x}", self.0)
+    }
+}
+
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Chain {
     pub name: &'static str,
@@ -49,6 +69,7 @@ pub enum ChainKind {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Hook {
     Prerouting,
+    Input,
     Output,
     Postrouting,
 }
@@ -66,7 +87,7 @@ pub enum CmpOp {
     Ne,
 }
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub enum Family {
     V4,
     V6,
@@ -114,10 +135,11 @@ pub enum Match {
     DestinationRange(IpNet),
     SourceIn(Set),
     DestinationIn(Set),
+    SourceInGenerated(SetId),
+    DestinationInGenerated(SetId),
     SourcePort(Transport, CmpOp, u16),
     DestinationPort(Transport, CmpOp, u16),
-    /// The TCP destination port is in this range.
-    DestinationPorts(RangeInclusive<u16>),
+    DestinationPorts(Transport, RangeInclusive<u16>),
     PacketMark(CmpOp, Mark),
     ConnectionMark(CmpOp, Mark),
     /// The user that owns the local socket.
@@ -140,17 +162,33 @@ pub enum Match {
     VxlanId(u32),
     /// Connection tracking has seen no reply yet.
     NewConnection,
+    /// The connection has had a reply, or the packet is an ICMP error about one.
+    KnownConnection,
+    /// The packet goes to the side that began its connection.
+    Reply,
+    /// IPv6's neighbour discovery, and the like.
+    UntrackedIcmpv6,
+    /// The destination is neither a multicast nor a broadcast address, nor one of this host.
+    UnicastDestination,
+    /// Matches at most this many packets per second.
+    Rate(u32),
     /// NAT has changed the connection's source.
     SourceTranslated,
     Family(Family),
-    /// Assigns a TCP packet to its transparent socket, or to the transparent listener on this port, without changing it.
+    /// Assigns a packet to its transparent socket, or to the transparent listener on this port, without changing it.
     /// Matches if there is one.
-    Tproxy(u16),
+    Tproxy(Transport, u16),
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub enum Action {
     Jump(&'static str),
+    JumpToGenerated(ChainId),
+    /// Copies the packet to a [`PacketLog`](crate::packet_log::PacketLog), and continues.
+    Log {
+        group: u16,
+        prefix: &'static str,
+    },
     Accept,
     Drop,
     Return,
@@ -266,6 +304,7 @@ impl Hook {
     fn name(self) -> &'static str {
         match self {
             Self::Prerouting => "prerouting",
+            Self::Input => "input",
             Self::Output => "output",
             Self::Postrouting => "postrouting",
         }
@@ -338,9 +377,16 @@ impl fmt::Display for Match {
             Self::DestinationIn(set) => write!(f, "{} daddr @{}", ip(set.family), set.name),
             Self::SourcePort(transport, op, port) => write!(f, "{transport} sport {op}{port}"),
             Self::DestinationPort(transport, op, port) => write!(f, "{transport} dport {op}{port}"),
-            Self::DestinationPorts(ports) => {
-                write!(f, "tcp dport {}-{}", ports.start(), ports.end())
+            Self::DestinationPorts(transport, ports) => {
+                write!(f, "{transport} dport {}-{}", ports.start(), ports.end())
             }
+            Self::SourceInGenerated(set) => write!(f, "{} saddr @{set}", ip(set.1)),
+            Self::DestinationInGenerated(set) => write!(f, "{} daddr @{set}", ip(set.1)),
+            Self::KnownConnection => f.write_str("ct state established,related"),
+            Self::Reply => f.write_str("ct direction reply"),
+            Self::UntrackedIcmpv6 => f.write_str("ct state untracked meta l4proto ipv6-icmp"),
+            Self::UnicastDestination => f.write_str("fib daddr type unicast"),
+            Self::Rate(rate) => write!(f, "limit rate {rate}/second burst {rate} packets"),
             Self::PacketMark(op, Mark { value, mask }) => {
                 write!(f, "meta mark & {mask:#x} {}{value:#x}", equality(*op))
             }
@@ -358,7 +404,9 @@ impl fmt::Display for Match {
             Self::SourceTranslated => f.write_str("ct status snat"),
             Self::Family(Family::V4) => f.write_str("meta nfproto ipv4"),
             Self::Family(Family::V6) => f.write_str("meta nfproto ipv6"),
-            Self::Tproxy(port) => write!(f, "meta l4proto tcp tproxy to :{port}"),
+            Self::Tproxy(transport, port) => {
+                write!(f, "meta l4proto {transport} tproxy to :{port}")
+            }
             Self::SocketOwner(uid) => write!(f, "meta skuid {uid}"),
             Self::Syn(tag) => write!(
                 f,
@@ -379,6 +427,8 @@ impl fmt::Display for Action {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
             Self::Jump(chain) => write!(f, "jump {chain}"),
+            Self::JumpToGenerated(chain) => write!(f, "jump {chain}"),
+            Self::Log { group, prefix } => write!(f, "log prefix \"{prefix}\" group {group}"),
             Self::Accept => f.write_str("accept"),
             Self::Drop => f.write_str("drop"),
             Self::Return => f.write_str("return"),

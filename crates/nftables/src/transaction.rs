@@ -16,7 +16,7 @@ use nix::sys::socket::{
 
 use super::{NftError, encode_comment, hook_number, inet};
 use crate::expression::lower_in;
-use crate::model::{Chain, Family, Rule, Set, Table};
+use crate::model::{BaseChain, Family, Rule, Table};
 
 /// Socket buffer space for one step or its ACK, with a margin.
 const BUFFER_PER_STEP: usize = 2048;
@@ -127,11 +127,11 @@ impl Transaction {
             self.flush_rules(table.name);
         }
         for set in &table.sets {
-            self.add_set(table.name, *set);
+            self.add_set(table.name, set.name, set.family);
         }
         // All chains before the first rule, since rules jump.
         for chain in &table.chains {
-            self.add_chain(table.name, chain);
+            self.add_chain(table.name, chain.name, chain.base);
         }
         for chain in &table.chains {
             let path = ChainPath {
@@ -200,15 +200,37 @@ impl Transaction {
         self.record_step(start, || format!("emptying table {table}"));
     }
 
-    fn add_chain(&mut self, table: &str, chain: &Chain) {
+    pub(crate) fn flush_chain(&mut self, table: &str, chain: &str) {
+        let start = self.next_offset();
+        self.chain
+            .request()
+            .op_delrule_do(&inet())
+            .encode()
+            .push_table_bytes(table.as_bytes())
+            .push_chain_bytes(chain.as_bytes());
+        self.record_step(start, || format!("emptying chain {chain} of table {table}"));
+    }
+
+    pub(crate) fn delete_set(&mut self, table: &str, set: &str) {
+        let start = self.next_offset();
+        self.chain
+            .request()
+            .op_delset_do(&inet())
+            .encode()
+            .push_table_bytes(table.as_bytes())
+            .push_name_bytes(set.as_bytes());
+        self.record_step(start, || format!("deleting set {set} of table {table}"));
+    }
+
+    pub(crate) fn add_chain(&mut self, table: &str, chain: &str, base: Option<BaseChain>) {
         let start = self.next_offset();
         {
             let mut request = self.chain.request().set_create().op_newchain_do(&inet());
             let attributes = request
                 .encode()
                 .push_table_bytes(table.as_bytes())
-                .push_name_bytes(chain.name.as_bytes());
-            if let Some(base) = chain.base {
+                .push_name_bytes(chain.as_bytes());
+            if let Some(base) = base {
                 attributes
                     .nested_hook()
                     .push_num(hook_number(base.hook))
@@ -217,13 +239,11 @@ impl Transaction {
                     .push_type_bytes(base.kind.name().as_bytes());
             }
         }
-        self.record_step(start, || {
-            format!("creating chain {} of table {table}", chain.name)
-        });
+        self.record_step(start, || format!("creating chain {chain} of table {table}"));
     }
 
-    fn add_set(&mut self, table: &str, set: Set) {
-        let (kind, length) = match set.family {
+    pub(crate) fn add_set(&mut self, table: &str, set: &str, family: Family) {
+        let (kind, length) = match family {
             Family::V4 => (NFT_TYPE_IPV4_ADDR, 4),
             Family::V6 => (NFT_TYPE_IPV6_ADDR, 16),
         };
@@ -234,39 +254,38 @@ impl Transaction {
             .op_newset_do(&inet())
             .encode()
             .push_table_bytes(table.as_bytes())
-            .push_name_bytes(set.name.as_bytes())
+            .push_name_bytes(set.as_bytes())
             .push_key_type(kind)
             .push_key_len(length)
             .push_id(length);
-        self.record_step(start, || {
-            format!("creating set {} of table {table}", set.name)
-        });
+        self.record_step(start, || format!("creating set {set} of table {table}"));
     }
 
-    pub(crate) fn add_elements(&mut self, table: &str, set: Set, members: &[(&IpAddr, &String)]) {
+    pub(crate) fn add_elements(&mut self, table: &str, set: &str, members: &[(&IpAddr, &String)]) {
         let start = self.next_offset();
         {
             let mut request = self.chain.request().set_create().op_newsetelem_do(&inet());
             let mut list = request
                 .encode()
                 .push_table_bytes(table.as_bytes())
-                .push_set_bytes(set.name.as_bytes())
+                .push_set_bytes(set.as_bytes())
                 .nested_elements();
             for (address, owner) in members {
-                list = list
+                let mut element = list
                     .nested_elem()
                     .nested_key()
                     .push_value(&octets(**address))
-                    .end_nested()
-                    .push_userdata(&encode_comment(owner))
                     .end_nested();
+                if !owner.is_empty() {
+                    element = element.push_userdata(&encode_comment(owner));
+                }
+                list = element.end_nested();
             }
         }
         self.record_step(start, || {
             format!(
-                "adding {} addresses to set {} of table {table}",
-                members.len(),
-                set.name
+                "adding {} addresses to set {set} of table {table}",
+                members.len()
             )
         });
     }
@@ -274,7 +293,7 @@ impl Transaction {
     pub(crate) fn delete_elements(
         &mut self,
         table: &str,
-        set: Set,
+        set: &str,
         members: &[(&IpAddr, &String)],
     ) {
         let start = self.next_offset();
@@ -283,7 +302,7 @@ impl Transaction {
             let mut list = request
                 .encode()
                 .push_table_bytes(table.as_bytes())
-                .push_set_bytes(set.name.as_bytes())
+                .push_set_bytes(set.as_bytes())
                 .nested_elements();
             for (address, _) in members {
                 list = list
@@ -296,9 +315,8 @@ impl Transaction {
         }
         self.record_step(start, || {
             format!(
-                "removing {} addresses from set {} of table {table}",
-                members.len(),
-                set.name
+                "removing {} addresses from set {set} of table {table}",
+                members.len()
             )
         });
     }

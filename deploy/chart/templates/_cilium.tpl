@@ -10,6 +10,7 @@ more that only describe what Culvert always does. */ -}}
   "tunnelPort" "directRoutingSkipUnreachable" "egressMasqueradeInterfaces" "nativeRoutingCIDRFromClusterPool" "installIptablesRules"
   "daemon" "healthChecking" "endpointHealthChecking" "agentNotReadyTaintKey" "cluster" "k8sServiceHost" "k8sServicePort"
   "extraConfig" "azure" "alibabacloud" "bgpControlPlane" "operator" "extraArgs" "kubeProxyReplacement"
+  "k8sNetworkPolicy" "policyEnforcementMode"
   | deepCopy }}
 {{- with pick .Values.cni "customConf" "chainingMode" }}{{ $_ := set $cilium "cni" . }}{{ end }}
 {{- with $cilium.operator }}{{ $_ := merge . (.resources | default dict) }}{{ end }}
@@ -19,6 +20,7 @@ more that only describe what Culvert always does. */ -}}
 {{- $_ := set $cilium "autoDirectNodeRoutes" false }}
 {{- end }}
 {{- $values = mergeOverwrite $values $cilium }}
+{{- if eq (toString $values.policyEnforcementMode) "never" }}{{ $_ := set $values "k8sNetworkPolicy" (dict "enabled" false) }}{{ end }}
 {{- if not $values.tunnelPort }}{{ $_ := unset $values "tunnelPort" }}{{ end }}
 {{- $clouds := list "eni" "azure" "alibabacloud" }}
 {{- range $cloud := $clouds }}

@@ -77,6 +77,7 @@
   (list "egressMasqueradeInterfaces" "EGRESS_MASQUERADE_INTERFACES" "")
   (list "installIptablesRules" "INSTALL_IPTABLES_RULES" "")
   (list "daemon.enableSourceIPVerification" "ENABLE_SOURCE_IP_VERIFICATION" "")
+  (list "k8sNetworkPolicy.enabled" "ENABLE_K8S_NETWORKPOLICY" "")
   (list "healthChecking" "ENABLE_HEALTH_CHECKING" "true")
   (list "endpointHealthChecking.enabled" "ENABLE_ENDPOINT_HEALTH_CHECKING" "true")
   (list "nodeSpec.ipamMinAllocate" "IPAM_MIN_ALLOCATE" "")
@@ -120,6 +121,10 @@
 {{- $operator := $values.operator | default dict }}
 {{- $operatorEnv := dict "CILIUM_IPAM" $mode }}
 {{- $agentEnv := dict "CILIUM_IPAM" $mode }}
+{{- if (.Values.networkPolicy).passTunnels }}
+{{- if not .Values.networkPolicy.enforce }}{{ fail "networkPolicy.passTunnels needs networkPolicy.enforce=true: otherwise the tunnels would open every port of mesh pods" }}{{ end }}
+{{- $_ := set $agentEnv "CILIUM_MESH_ENFORCES_NETWORK_POLICY" "true" }}
+{{- end }}
 {{- range $value, $name := dict "subscriptionID" "SUBSCRIPTION_ID" "resourceGroup" "RESOURCE_GROUP" "tenantID" "TENANT_ID" "clientID" "CLIENT_ID" }}
 {{- with dig "azure" $value "" $values }}{{ $_ := set $operatorEnv (print "AZURE_" $name) . }}{{ end }}
 {{- end }}

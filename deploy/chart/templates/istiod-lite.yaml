@@ -42,7 +42,7 @@ rules:
 - apiGroups: [gateway.networking.k8s.io]
   resources: [backendtlspolicies, gatewayclasses, gateways, grpcroutes, httproutes, tcproutes, tlsroutes]
   verbs: [list, watch]
-# Only to report configuration errors: a NetworkPolicy that blocks HBONE, and Istio kinds that have no effect here.
+# To enforce NetworkPolicies, or else to report one that blocks HBONE. To report the Istio kinds that have no effect here.
 - apiGroups: [networking.k8s.io]
   resources: [networkpolicies]
   verbs: [list, watch]
@@ -128,10 +128,10 @@ rules:
   resources: [secrets]
   verbs: [get]
 - apiGroups: [gateway.networking.k8s.io]
-  resources: [listenersets, referencegrants]
+  resources: [listenersets, referencegrants, udproutes]
   verbs: [list, watch]
 - apiGroups: [gateway.networking.k8s.io]
-  resources: [listenersets/status]
+  resources: [listenersets/status, udproutes/status]
   verbs: [patch]
 - apiGroups: [networking.k8s.io]
   resources: [ingressclasses, ingresses]
@@ -367,6 +367,9 @@ spec:
         {{- end }}
         {{- with $settings.network }}
         - {name: NETWORK, value: {{ quote . }}}
+        {{- end }}
+        {{- if (.Values.networkPolicy).enforce }}
+        - {name: ENFORCE_NETWORK_POLICY, value: "true"}
         {{- end }}
         {{- if $settings.ipam.cidrGroups }}
         - {name: CIDR_GROUPS_ENABLED, value: "true"}

@@ -99,10 +99,10 @@ spec:
   - expression: >-
       variables.isNode || (
       object.?status == oldObject.?status
-      && variables.annotations.all(key, key == "ambient.istio.io/redirection"
+      && variables.annotations.all(key, key in ["ambient.istio.io/redirection", "culvert.io/udp-redirection"]
       || variables.oldAnnotations[?key] == optional.of(variables.annotations[key]))
-      && variables.oldAnnotations.all(key, key == "ambient.istio.io/redirection" || key in variables.annotations))
-    message: on a pod, an agent may modify only the annotation ambient.istio.io/redirection
+      && variables.oldAnnotations.all(key, key in ["ambient.istio.io/redirection", "culvert.io/udp-redirection"] || key in variables.annotations))
+    message: on a pod, an agent may modify only the annotation ambient.istio.io/redirection and its counterpart for UDP
     reason: Forbidden
 ---
 apiVersion: admissionregistration.k8s.io/v1

@@ -85,6 +85,9 @@ spec:
         - {name: AUTH_TOKEN, value: /var/run/secrets/tokens/istio-token}
         - {name: INPOD_UDS, value: /var/run/ztunnel/ztunnel.sock}
         - {name: ISTIO_META_CLUSTER_ID, value: {{ $settings.clusterId | default "Kubernetes" | quote }}}
+        {{- if (.Values.udp).enabled }}
+        - {name: ENABLE_UDP, value: "true"}
+        {{- end }}
         {{- with $settings.remoteTrustDomains }}
         - {name: REMOTE_TRUST_DOMAINS, value: {{ quote . }}}
         {{- end }}

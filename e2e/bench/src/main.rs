@@ -27,7 +27,7 @@ use clap::{ArgMatches, Command, FromArgMatches as _, Subcommand};
 use e2e::cli;
 use e2e::host::environment::Environment;
 
-use crate::data_path::{load, relay};
+use crate::data_path::{load, relay, udp};
 
 fn main() -> ExitCode {
     cli::exit_code(run(&command().get_matches()))
@@ -74,6 +74,9 @@ enum Workload {
     /// Run one benchmark workload and report the result as JSON; run it in a pod
     #[command(name = "bench-load", hide = true)]
     Load(load::LoadArgs),
+    /// The programs of `bench udp`; run them in a pod
+    #[command(name = "bench-udp", hide = true, subcommand)]
+    Udp(udp::programs::Program),
 }
 
 impl Workload {
@@ -82,6 +85,7 @@ impl Workload {
         match self {
             Self::Serve => cli::runtime()?.block_on(cli::local(load::serve())),
             Self::Relay => relay::run(),
+            Self::Udp(program) => program.run(),
             Self::Load(args) => cli::runtime()?.block_on(cli::local(load::run(args))),
         }
     }
@@ -111,6 +115,10 @@ enum Bench {
         after_help = "Examples:\n  e2e bench control-plane --bin-dir target/release\n  e2e bench control-plane --api-server --pods 10000 --clients 200"
     )]
     ControlPlane(control_plane::ControlPlaneArgs),
+    /// Compare the CPU time of a new connection with 1,000 NetworkPolicies and with none
+    NetworkPolicy(data_path::RoundsArgs),
+    /// Compare UDP in tunnels with a pair of plain relays: datagrams per CPU second, and added latency
+    Udp(data_path::RoundsArgs),
     /// Measure ztunnel's startup time and memory in a large mesh, configured by xDS or by a local file
     Store(store::StoreArgs),
     /// Compare the waypoint with Envoy: requests through a header route and an authorization policy, and memory
@@ -129,6 +137,8 @@ impl Bench {
             Self::GatewayRoutes(args) => gateway::routes::run(args),
             Self::Instructions(args) => instructions::run(args, environment),
             Self::ControlPlane(args) => control_plane::run(args, environment),
+            Self::NetworkPolicy(args) => data_path::network_policies::run(args, environment),
+            Self::Udp(args) => udp::run(args, environment),
             Self::Store(args) => store::run(args, environment),
             Self::Waypoint(args) => waypoint::run(args, environment),
         }

@@ -146,6 +146,13 @@ impl LabHandle {
         HeldConnection::start(command).with_context(|| format!("from {location} to {target}"))
     }
 
+    /// Like [`Self::hold`], for a flow to a `udp-echo` server.
+    pub fn hold_flow(&self, location: &str, target: SocketAddr) -> Result<HeldConnection> {
+        let target = target.to_string();
+        let command = self.exec_command(location, &["traffic", "datagrams", "--hold", &target]);
+        HeldConnection::start(command).with_context(|| format!("from {location} to {target}"))
+    }
+
     /// Stores objects in the lab's cluster.
     pub fn apply(&self, manifest: &str) -> Result<String> {
         use std::io::Write as _;

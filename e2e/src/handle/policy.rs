@@ -134,6 +134,44 @@ impl LabHandle {
         })
     }
 
+    /// Restarts the control plane with NetworkPolicy enforcement, and waits until both ztunnels follow.
+    pub fn enforce_network_policy(&self) -> Result<()> {
+        let file = self.state().control_plane_environment();
+        let variables = std::fs::read_to_string(&file).unwrap_or_default();
+        std::fs::write(&file, format!("{variables}\nENFORCE_NETWORK_POLICY=true\n"))
+            .with_context(|| format!("cannot write {}", file.display()))?;
+        self.kill(self.state().cluster().daemon())?;
+
+        Node::ALL.into_iter().try_for_each(|node| {
+            self.wait_for_config(node, "NetworkPolicy is enforced", |dump| {
+                ensure!(dump["enforcesNetworkPolicy"] == true, "it is not");
+                Ok(())
+            })
+        })
+    }
+
+    /// Waits until both ztunnels have a NetworkPolicy.
+    pub fn wait_for_network_policy(&self, key: &str) -> Result<()> {
+        Node::ALL.into_iter().try_for_each(|node| {
+            self.wait_for_config(node, &format!("NetworkPolicy {key}"), |dump| {
+                let keys = &dump["networkPolicies"];
+                let mut listed = keys.as_array().into_iter().flatten();
+                ensure!(listed.any(|listed| listed == key), "it has {keys}");
+                Ok(())
+            })
+        })
+    }
+
+    /// Waits until `pod` is ready, and both ztunnels know that it takes UDP in tunnels.
+    pub fn wait_for_udp_member(&self, pod: &str) -> Result<()> {
+        self.wait_ready(pod)?;
+        Node::ALL.into_iter().try_for_each(|node| {
+            self.wait_for_workload(node, pod, |workload| {
+                workload["udpTunnel"] == true && workload["status"] == "Healthy"
+            })
+        })
+    }
+
     /// Runs a traffic client [`DENIAL_ATTEMPTS`] times. Every connection must be refused, reset or closed before a byte
     /// comes back.
     pub fn require_denied(&self, location: &str, arguments: &[&str]) -> Result<Vec<Report>> {

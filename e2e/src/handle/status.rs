@@ -203,6 +203,7 @@ impl LabStatus {
             | Kind::GRPCRoute
             | Kind::TLSRoute
             | Kind::TCPRoute
+            | Kind::UDPRoute
             | Kind::VirtualService => Some(&mut self.routes),
             Kind::AuthorizationPolicy
             | Kind::PeerAuthentication

@@ -29,10 +29,15 @@ impl HandoverCounts {
 
 /// Starts a new ztunnel, terminates the old one once the new one serves, and waits until the old one has exited.
 pub fn replace_ztunnel(lab: &LabHandle, node: Node) -> Result<()> {
+    replace_ztunnel_with(lab, node, &[])
+}
+
+/// Like [`replace_ztunnel`]. The new process gets these further environment variables.
+pub fn replace_ztunnel_with(lab: &LabHandle, node: Node, variables: &[(&str, &str)]) -> Result<()> {
     let daemon = proxy_of(node);
     let takeovers = || anyhow::Ok(lab.log(daemon)?.matches(TAKEOVER_MESSAGE).count());
     let before = takeovers()?;
-    let old = lab.upgrade(daemon, &[])?;
+    let old = lab.upgrade(daemon, variables)?;
     eventually(&format!("a new {daemon} serves"), HANG_TIMEOUT, || {
         ensure!(takeovers()? > before, "it has not taken over");
         Ok(())

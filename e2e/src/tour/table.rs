@@ -51,6 +51,7 @@ pub(super) fn render(report: &TourReport, colour: Colour) -> String {
     text += &checks("THROUGH AN INGRESS GATEWAY", &report.ingress_checks, colour);
     if !report.upgrade_checks.is_empty() {
         text += &checks("THROUGH AN UPGRADE", &report.upgrade_checks, colour);
+        text += &checks("OPT-IN FEATURES", &report.opt_in_checks, colour);
     }
     let passed = report.results().filter(|passed| *passed).count();
     let _infallible = writeln!(text, "\n  {passed} of {} passed", report.results().count());

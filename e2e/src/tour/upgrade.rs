@@ -7,7 +7,7 @@ use anyhow::{Result, bail, ensure};
 
 use crate::handle::{HANG_TIMEOUT, LabHandle, eventually};
 use crate::harness::load::{BackgroundLoad, LoadEventKind, LoadProfile, TrafficKind, now};
-use crate::harness::rollout::{HandoverCounts, replace_ztunnel};
+use crate::harness::rollout::{HandoverCounts, replace_ztunnel_with};
 use crate::topology::Node;
 use crate::tour::Check;
 use crate::workloads::traffic::Outcome;
@@ -37,7 +37,8 @@ pub(super) fn run(lab: &LabHandle) -> Result<Vec<Check>> {
 }
 
 fn upgrade(lab: &LabHandle, node: Node, load: &BackgroundLoad) -> Result<String> {
-    replace_ztunnel(lab, node)?;
+    // For the checks that follow.
+    replace_ztunnel_with(lab, node, &[("ENABLE_UDP", "true")])?;
     let exited = now();
     load.wait(HANG_TIMEOUT, "bytes arrive again", |events| {
         let mut later = events.iter().filter(|event| event.at > exited);

@@ -5,6 +5,7 @@
 mod admission;
 mod chain;
 pub(crate) mod client;
+mod datagrams;
 pub(crate) mod http;
 pub(crate) mod load;
 mod payload;

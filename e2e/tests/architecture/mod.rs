@@ -17,11 +17,11 @@ use serde_json::Value;
 const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     (
         "ztunnel",
-        "linkerd-bridge proxy-core capture hbone mesh xds http-client identity ops spiffe proto admin-api",
+        "linkerd-bridge proxy-core capture hbone mesh xds http-client identity ops spiffe proto admin-api network-policy",
     ),
     (
         "waypoint",
-        "attributes linkerd-bridge l7-proxy l7-rules wasm wasm-fetch http-client proxy-core capture hbone mesh xds identity ops spiffe proto admin-api",
+        "attributes linkerd-bridge l7-proxy l7-rules wasm wasm-fetch http-client proxy-core capture hbone mesh xds identity ops spiffe proto admin-api network-policy",
     ),
     (
         "istiod-lite",
@@ -33,26 +33,29 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ),
     (
         "ipam",
-        "ipam-core ipam-bgp ipam-cloud http-client cni-plugin nftables cluster kinds capture ops admin-api",
+        "ipam-core ipam-bgp ipam-cloud http-client cni-plugin nftables cluster kinds capture ops admin-api network-policy",
     ),
     ("ipam-bgp", "ipam-core kinds capture admin-api"),
     ("ipam-cloud", "ipam-core http-client"),
     ("ipam-core", "kinds"),
     (
         "ambient",
-        "attributes ipam-core linkerd-inject linkerd-policy multicluster model cluster kinds http-client ops admin-api",
+        "attributes ipam-core linkerd-inject linkerd-policy multicluster model cluster kinds http-client ops admin-api network-policy",
     ),
     (
         "l7-proxy",
-        "attributes linkerd-bridge l7-rules wasm proxy-core hbone mesh xds identity ops spiffe proto admin-api",
+        "attributes linkerd-bridge l7-rules wasm proxy-core hbone mesh xds identity ops spiffe proto admin-api network-policy",
     ),
     ("l7-rules", "attributes mesh identity spiffe proto"),
     (
         "proxy-core",
-        "hbone mesh xds identity ops spiffe proto admin-api",
+        "hbone mesh xds identity ops spiffe proto admin-api network-policy",
     ),
     ("multicluster", "model cluster kinds ops spiffe admin-api"),
-    ("model", "attributes linkerd-policy kinds spiffe proto"),
+    (
+        "model",
+        "attributes linkerd-policy kinds spiffe proto network-policy",
+    ),
     (
         "linkerd-api",
         "linkerd-policy model ca kinds identity ops spiffe proto admin-api",
@@ -63,7 +66,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("ca", "cluster kinds identity ops spiffe proto admin-api"),
     ("cluster", "kinds"),
     ("hbone", "capture identity spiffe"),
-    ("mesh", "spiffe proto admin-api"),
+    ("mesh", "spiffe proto admin-api network-policy"),
     ("xds", "proto"),
     ("attributes", "proto"),
     ("identity", "spiffe proto"),
@@ -73,7 +76,8 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("nftables", "capture"),
     ("cni-plugin", ""),
     ("admin-api", ""),
-    ("kinds", ""),
+    ("kinds", "network-policy"),
+    ("network-policy", ""),
     ("capture", ""),
     ("ops", ""),
     ("spiffe", ""),
@@ -106,6 +110,7 @@ const PURE_CRATES: &[&str] = &[
     "linkerd-policy",
     "mesh",
     "model",
+    "network-policy",
     "spiffe",
 ];
 

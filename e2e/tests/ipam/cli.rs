@@ -10,7 +10,7 @@ use serde_json::{Value, json};
 use crate::fixture::{MeshLab, bin_dir, wait};
 
 /// The exit status and standard output.
-fn ambient(lab: &MeshLab, arguments: &str) -> Result<(i32, String)> {
+pub(crate) fn ambient(lab: &MeshLab, arguments: &str) -> Result<(i32, String)> {
     let mut command = Command::new(bin_dir().join("ambient"));
     let output = command
         .args(arguments.split(' '))

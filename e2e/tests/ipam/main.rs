@@ -18,6 +18,7 @@ mod manifests;
 mod migration;
 mod modes;
 mod network;
+mod network_policies;
 mod node_ipam;
 mod operator;
 mod plugins;

@@ -14,7 +14,7 @@ use std::process::Command;
 use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
-use e2e::handle::{HANG_TIMEOUT, Lab, SharedLab, StartOptions, eventually};
+use e2e::handle::{HANG_TIMEOUT, Lab, SharedLab, StartOptions, eventually, ztunnels_with};
 use e2e::host::environment::Environment;
 use e2e::lab::ipam::IpamOptions;
 use e2e::logs;
@@ -42,6 +42,8 @@ const ONE_CLUSTER: [&str; 14] = [
     "guides/wasm-plugins.md",
     "guides/certificates.md",
 ];
+/// These need the features that the tour enables.
+const OPT_IN: [&str; 2] = ["guides/network-policy.md", "guides/udp.md"];
 const TWO_NETWORKS: &str = "guides/multi-network.md";
 const LINKERD: &str = "guides/migrating-from-linkerd.md";
 const IPAM: &str = "guides/ipam.md";
@@ -75,6 +77,7 @@ fn every_guide_is_run() -> Result<()> {
         } else {
             ensure!(
                 ONE_CLUSTER.contains(&page.as_str())
+                    || OPT_IN.contains(&page.as_str())
                     || [TWO_NETWORKS, LINKERD, IPAM].contains(&page.as_str()),
                 "no test runs docs/{page}; add it to {}",
                 file!()
@@ -88,6 +91,18 @@ fn every_guide_is_run() -> Result<()> {
 fn the_commands_for_one_cluster_work() -> Result<()> {
     static LAB: SharedLab = SharedLab::new("manual", E2E);
     for page in ONE_CLUSTER {
+        run_page(LAB.lab(), page, metrics::check_scrapes)?;
+    }
+    Ok(())
+}
+
+#[test]
+fn the_commands_for_opt_in_features_work() -> Result<()> {
+    static LAB: SharedLab = SharedLab::with_manifest("manual-opt-in", E2E, || {
+        ztunnels_with(&[("ENABLE_UDP", "true")])
+    });
+    LAB.lab().enforce_network_policy()?;
+    for page in OPT_IN {
         run_page(LAB.lab(), page, metrics::check_scrapes)?;
     }
     Ok(())

@@ -25,10 +25,13 @@ sections:
     culvert_cluster_ejections_total: [counter, kind name reason, "`kind` is `cluster` or `gateway`. See [Failover](failover.md#what-is-ejected) for `reason`."]
     culvert_crl_certificates: [gauge, "", ""]
     culvert_crl_load_failures_total: [counter, "", ""]
+    culvert_network_policy_denials_total: [counter, direction policy, "`direction` is `ingress` or `egress`."]
     culvert_own_certificates_revoked: [gauge, "", ""]
     culvert_telemetry_dropped_total: [counter, reason signal, "`signal` is `logs` or `traces`."]
     culvert_telemetry_exported_total: [counter, signal, ""]
     culvert_telemetry_retries_total: [counter, signal, ""]
+    culvert_udp_datagrams_dropped_total: [counter, reason, "`queue_full`: the tunnel does not keep up. `no_flow`: the flow was denied, has failed or has ended. `plaintext`: it came in plaintext with the addresses of a tunnelled flow. `send_failed`: the kernel refused it."]
+    culvert_udp_flows_evicted_total: [counter, "", ""]
     culvert_untrusted_root_handshakes_total: [counter, direction, "`direction` is `inbound` or `outbound`. Outbound probes are not counted."]
     culvert_workload_certificate_expiry_timestamp_seconds: [gauge, "", ""]
     culvert_workload_certificates: [gauge, state, "`valid`; `expiring`: in the last quarter of its lifetime, so its renewal is overdue; `expired`; `missing`: none was issued yet."]
@@ -201,6 +204,7 @@ sections:
 - title: ipam (node agent)
   programs: [ipam]
   metrics:
+    culvert_network_policy_denied_packets_total: [counter, direction policy, ""]
     cilium_ip_addresses: [gauge, family, "The node's own addresses count too."]
     cilium_ipam_capacity: [gauge, family cidr, "`cidr` is empty unless the mode is `kubernetes` or `cluster-pool`."]
     cilium_ipam_events_total: [counter, action family, "`action` is `allocate` or `release`."]

@@ -21,6 +21,7 @@ pub(super) const ROUTER: &str = "router";
 pub(super) const HEALTH: &str = "health";
 pub(super) const INGRESS: &str = "ingress";
 
+const NETWORK_POLICY: &str = "CILIUM_ENABLE_K8S_NETWORKPOLICY";
 const DEFAULT_PRE_ALLOCATION: u64 = 8;
 
 /// The settings of address allocation.
@@ -46,6 +47,9 @@ pub(super) struct Settings {
     pub(super) update_rate: Duration,
     pub(super) expiration: Duration,
     pub(super) datapath: datapath::Options,
+    /// `None` for the default of the installation.
+    network_policy: Option<bool>,
+    pub(super) mesh_enforces_network_policy: bool,
     /// `None` in other modes.
     pub(super) cloud: Option<NodeFlags>,
 }
@@ -81,6 +85,10 @@ pub(super) fn variables() -> Vec<Variable> {
         variable("CILIUM_IPAM_CILIUM_NODE_UPDATE_RATE", "15s",
             "Minimum interval between the CiliumNode updates that release blocks or report used addresses")
             .flag("ipam-cilium-node-update-rate"),
+        variable(NETWORK_POLICY, "", "Enforce Kubernetes NetworkPolicies; if unset, on in a new installation, except in the mode delegated-plugin")
+            .flag("enable-k8s-networkpolicy").syntax(Syntax::BOOLEAN),
+        variable("CILIUM_MESH_ENFORCES_NETWORK_POLICY", "false", "Let the mesh's tunnels pass NetworkPolicies; set it only with the control plane's ENFORCE_NETWORK_POLICY")
+            .flag("mesh-enforces-network-policy").syntax(Syntax::BOOLEAN),
         variable("CILIUM_IPAM_EXPIRATION", "10m",
             "How long an address stays allocated if its ADD does not finish").flag("ipam-expiration"),
     ]
@@ -118,6 +126,8 @@ impl Settings {
             update_rate: reader.duration("CILIUM_IPAM_CILIUM_NODE_UPDATE_RATE"),
             expiration: reader.duration("CILIUM_IPAM_EXPIRATION"),
             datapath: datapath::Options::read(reader, common),
+            network_policy: reader.optional_bool(NETWORK_POLICY),
+            mesh_enforces_network_policy: reader.parse("CILIUM_MESH_ENFORCES_NETWORK_POLICY"),
             cloud: NodeFlags::read(reader, common),
         };
         if settings.expiration.is_zero() {
@@ -134,6 +144,11 @@ impl Settings {
             (Family::Ipv6, "CILIUM_IPV6_RANGE"),
         ] {
             settings.ranges[family] = settings.read_range(reader, family, name);
+        }
+        if (mode == Mode::DelegatedPlugin || !settings.has_api_server)
+            && settings.network_policy.replace(false) == Some(true)
+        {
+            reader.add_error(NETWORK_POLICY, "must be false without an API server, and in the mode delegated-plugin, where the agent does not see pods start");
         }
         if mode != Mode::MultiPool {
             settings.default_pool = DEFAULT_POOL.into();
@@ -165,6 +180,11 @@ impl Settings {
         };
         reader.add_error(name, &problem);
         None
+    }
+
+    pub(super) fn enforces_network_policy(&self) -> bool {
+        self.network_policy
+            .unwrap_or(self.datapath.defaults == datapath::Defaults::V2)
     }
 
     /// Whether the node has one pod CIDR per family.

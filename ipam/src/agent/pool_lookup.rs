@@ -25,7 +25,7 @@ use crate::api::{Api, Key, NAMESPACES, POD_IP_POOLS, PODS, Store, WatchSpec};
 
 const LOOKUP_TIMEOUT: Duration = Duration::from_secs(3);
 /// On the mirror of a static pod: the UID that the kubelet uses.
-const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
+pub(super) const MIRROR_ANNOTATION: &str = "kubernetes.io/config.mirror";
 
 /// A pool whose selectors are removed if one has an unknown field: with a misspelt one, it would select every pod.
 #[derive(Deserialize)]

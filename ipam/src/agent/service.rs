@@ -24,6 +24,7 @@ pub(super) use self::error::ApiError;
 use self::error::refuse;
 pub(super) use self::maintenance::deferred_deletions;
 use super::cloud_routing::CloudRouting;
+use super::network_policies::PolicyGate;
 use super::pool_lookup::PoolLookup;
 use super::state::State;
 use super::{capacity, metrics};
@@ -40,6 +41,7 @@ pub(super) struct Service {
     state: Arc<State>,
     pools: Option<PoolLookup>,
     routing: Option<Arc<CloudRouting>>,
+    policies: Option<PolicyGate>,
     /// Orders the operations that have several steps.
     order: Mutex<()>,
 }
@@ -49,11 +51,13 @@ impl Service {
         state: Arc<State>,
         pools: Option<PoolLookup>,
         routing: Option<Arc<CloudRouting>>,
+        policies: Option<PolicyGate>,
     ) -> Self {
         Self {
             state,
             pools,
             routing,
+            policies,
             order: Mutex::new(()),
         }
     }
@@ -112,6 +116,12 @@ impl Service {
             // The DEL that follows a failed ADD releases the addresses.
             routing
                 .attach(&allocations)
+                .await
+                .map_err(|error| refuse(&allocations[0].owner, error))?;
+        }
+        if let Some(policies) = &self.policies {
+            policies
+                .wait_for(&allocations)
                 .await
                 .map_err(|error| refuse(&allocations[0].owner, error))?;
         }

@@ -7,7 +7,7 @@ use std::io;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use admin_api::ipam::{ComponentStatus, IpamStatus};
+use admin_api::ipam::{ComponentStatus, IpamStatus, NetworkPolicyStatus};
 use ipam_core::Family;
 use ipam_core::node::{Allocator, Journal, Record};
 use ipam_core::resource::CiliumNode;
@@ -99,6 +99,7 @@ impl Problems {
             ipam: IpamStatus::default(),
             connectivity: self.datapath.connectivity(),
             bgp: self.bgp.status(),
+            network_policy: None,
         }
     }
 }
@@ -118,6 +119,7 @@ pub(super) struct State {
     pub(super) refused_blocks: Mutex<BTreeMap<String, String>>,
     /// The pods with recovered addresses, and whether each has had an ADD since.
     pub(super) recovered_pods: Mutex<BTreeMap<String, bool>>,
+    pub(super) policy_status: Mutex<NetworkPolicyStatus>,
     /// The journal is absent during restore, so that a refused or interrupted start leaves the file as it was.
     allocator: Mutex<(Allocator, Option<JournalFile>)>,
     changes: watch::Sender<()>,
@@ -147,6 +149,7 @@ impl State {
             cilium_node: Mutex::default(),
             refused_blocks: Mutex::default(),
             recovered_pods: Mutex::default(),
+            policy_status: Mutex::default(),
             allocator: Mutex::new((allocator, None)),
             changes: watch::Sender::new(()),
         }
@@ -245,6 +248,10 @@ impl State {
         });
         Health {
             ipam,
+            network_policy: self
+                .settings
+                .enforces_network_policy()
+                .then(|| self.policy_status.lock().clone()),
             ..self.problems.health()
         }
     }

@@ -23,6 +23,12 @@ pub const SERVICE_CIDRS: Resource = resource(
     "ServiceCIDR",
     "servicecidrs",
 );
+pub const NETWORK_POLICIES: Resource = resource(
+    "networking.k8s.io",
+    &["v1"],
+    "NetworkPolicy",
+    "networkpolicies",
+);
 pub const LEASES: Resource = resource("coordination.k8s.io", &["v1"], "Lease", "leases");
 pub const CILIUM_NODES: Resource = resource("cilium.io", &["v2"], "CiliumNode", "ciliumnodes");
 pub const POD_IP_POOLS: Resource = resource(

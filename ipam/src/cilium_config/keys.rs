@@ -29,7 +29,7 @@ const SATISFIED: [(&str, &str); 24] = [
     ("enable-internal-traffic-policy", "true"),
     ("enable-metrics", "true"),
     ("enable-no-service-endpoints-routable", "true"),
-    ("enable-policy", "never"),
+    ("enable-policy", "default"),
     ("enable-runtime-device-detection", "true"),
     ("enable-sctp", "true"),
     ("enable-svc-source-range-check", "true"),
@@ -45,7 +45,7 @@ const SATISFIED: [(&str, &str); 24] = [
 const TUNING: &str = "
     agent-health-port arping- bpf- cgroup-root cilium-endpoint-gc- cluster-id clustermesh- cni-exclusive cni-log-file controller-group-metrics
     datapath-plugins-state-dir debug-verbose dnsproxy- egress-gateway-reconciliation- enable-auto-protect-node-port-range enable-bpf-
-    enable-drift-checker enable-dynamic-config enable-hubble enable-k8s-networkpolicy enable-k8s-terminating-endpoint enable-l2-neigh-discovery
+    enable-drift-checker enable-dynamic-config enable-hubble enable-k8s-terminating-endpoint enable-l2-neigh-discovery
     enable-l7-proxy enable-non-default-deny-policies enable-policy-secrets-sync enable-tcx enable-xt-socket-fallback envoy- external-envoy-proxy
     health-check-icmp- http- hubble- identity- k8s-client- max-connected-clusters mesh-auth-enabled mesh-auth-gc- mesh-auth-queue- mesh-auth-rotated-
     metrics monitor- nat-map-stats- node-port-bind-protection operator- packetization-layer-pmtud-mode policy-default-local-cluster policy-secrets-
@@ -56,7 +56,6 @@ pub(super) fn classify(key: &str, value: &str) -> Class {
     if SATISFIED.contains(&(key, value)) {
         Class::Satisfied
     } else if OFF.contains(&value)
-        || (key, value) == ("enable-policy", "default")
         || TUNING
             .split_whitespace()
             .any(|prefix| key.starts_with(prefix))
@@ -73,6 +72,10 @@ pub(super) fn translate(config: Values) -> Values {
     for (key, value) in &config {
         let (key, value) = match (key.as_str(), value.trim()) {
             (_, "") | ("tunnel-port", "0") | ("debug", "false") => continue,
+            ("enable-policy", "never") => {
+                translated.insert("enable-k8s-networkpolicy".to_owned(), "false".to_owned());
+                continue;
+            }
             ("debug", "true") => ("log", "debug".to_owned()),
             ("custom-cni-conf", "true") => ("write-cni-conf-when-ready", String::new()),
             // Before Cilium 1.14.

@@ -20,7 +20,7 @@ pub(crate) enum Defaults {
     /// Direct routes and nothing else. State that names no defaults was written with these.
     #[default]
     V1,
-    /// Also the tunnel, masquerading, the source check, and exceptions in the node's firewall.
+    /// Also the tunnel, masquerading, the source check, NetworkPolicy, and exceptions in the node's firewall.
     V2,
 }
 

@@ -175,6 +175,8 @@ const VARIABLES: &[Variable] = &[
     variable("LEASE_RETRY_PERIOD", "2s",
         "Interval between attempts to acquire or renew the Lease; less than the renew deadline")
         .flag("lease-retry-period"),
+    variable("ENFORCE_NETWORK_POLICY", "false", "Whether ztunnels and waypoints enforce Kubernetes NetworkPolicies on the ports and peers inside tunnels")
+        .flag("enforce-network-policy").syntax(Syntax::BOOLEAN),
     variable("CIDR_GROUPS_ENABLED", "false", "Whether to read CiliumCIDRGroups, to which AuthorizationPolicies can refer")
         .flag("cidr-groups").syntax(Syntax::BOOLEAN),
     variable("LINKERD_ENABLED", "false",

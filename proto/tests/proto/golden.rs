@@ -99,6 +99,9 @@ fn workload_workload() {
     };
     check(
         workload::Workload {
+            network_policy: None,
+            udp_services: Default::default(),
+            udp_tunnel: false,
             uid: text("u"),
             name: text("n"),
             namespace: text("s"),
@@ -290,6 +293,7 @@ fn security_authorization() {
     };
     check(
         security::Authorization {
+            network_policy: None,
             name: text("n"),
             namespace: text("s"),
             scope: security::Scope::WorkloadSelector.into(),

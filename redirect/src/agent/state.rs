@@ -19,6 +19,7 @@ mod next_step;
 mod pod;
 mod release;
 mod step;
+mod udp;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
@@ -34,7 +35,7 @@ use crate::agent::enroll::{
 };
 use crate::rules::nftables::SetMembers;
 use crate::rules::plan::{
-    CaptureScope, Dns, Families, PodOptions, PodPlan, Skipped, pod_plan, reduced_plan,
+    CaptureScope, Dns, Families, PodOptions, PodPlan, Skipped, Udp, pod_plan, reduced_plan,
 };
 use crate::rules::probes::{ProbeKey, ProbeOptions, ProbeSources};
 use crate::zds::server::PodAcks;
@@ -43,6 +44,7 @@ use dns_listeners::{AckConnection, DnsListeners};
 pub(crate) use pod::{Pod, PodPhase, REDIRECTION_ANNOTATION, Redirection};
 use release::{PodRelease, ReleaseStage};
 pub(crate) use step::{DesiredState, RuleOrigin, Step};
+pub(crate) use udp::{UDP_ANNOTATION, UDP_LABEL};
 
 /// Node-wide options.
 #[derive(Debug, Clone)]
@@ -85,6 +87,7 @@ pub(crate) struct AgentState {
     torn_down: BTreeSet<String>,
     acks: PodAcks,
     dns_listeners: DnsListeners,
+    udp: udp::UdpCapture,
 }
 
 #[derive(Debug)]
@@ -120,6 +123,7 @@ impl AgentState {
             torn_down: BTreeSet::new(),
             acks: PodAcks::new(),
             dns_listeners: DnsListeners::default(),
+            udp: udp::UdpCapture::default(),
         }
     }
 
@@ -135,6 +139,7 @@ impl AgentState {
         {
             self.annotated.insert(pod.uid.clone(), pod.redirection);
         }
+        self.udp.pod_applied(&pod);
         self.pods.insert(pod.uid.clone(), pod);
     }
 
@@ -145,6 +150,7 @@ impl AgentState {
         });
         let pods = &self.pods;
         self.annotated.retain(|uid, _| pods.contains_key(uid));
+        self.udp.retain(pods);
         self.torn_down.retain(|uid| pods.contains_key(uid));
         let sandboxes = &self.sandboxes;
         self.failures
@@ -247,6 +253,20 @@ impl AgentState {
         let acked_by = self.acked_by(&sandbox.uid, netns);
         self.dns_listeners
             .record(&sandbox.uid, netns, acked_by, listening, now)
+    }
+
+    pub(crate) fn udp_listeners_checked(&mut self, sandbox: &Sandbox, supported: Udp) {
+        let netns = sandbox.netns_id();
+        self.udp.record_check(
+            &sandbox.uid,
+            netns,
+            self.acked_by(&sandbox.uid, netns),
+            supported,
+        );
+    }
+
+    pub(crate) fn udp_annotated(&mut self, uid: &str, value: Udp) {
+        self.udp.record_annotation(uid, value);
     }
 
     pub(crate) fn capture_reduced(
@@ -378,6 +398,7 @@ impl AgentState {
                     &named,
                 ),
             },
+            udp: udp::requested(pod, &self.namespace_of(pod).0),
             probes: ProbeOptions {
                 sources: node.probe_sources,
                 tag: node.probe_key.as_ref().map(|key| key.tag(&pod.uid)),
@@ -386,15 +407,19 @@ impl AgentState {
         }
     }
 
-    /// The desired options, with DNS capture disabled if the pod has no DNS listener.
-    pub(crate) fn effective_options(&self, sandbox: &Sandbox, desired: PodOptions) -> PodOptions {
-        match desired.dns {
-            Dns::Untouched => desired,
-            Dns::Captured => PodOptions {
-                dns: self.dns_listeners.verdict(&sandbox.uid, sandbox.netns_id()),
-                ..desired
-            },
+    /// The desired options, without the capture for which ztunnel has no listener in the pod.
+    pub(crate) fn effective_options(
+        &self,
+        sandbox: &Sandbox,
+        mut options: PodOptions,
+    ) -> PodOptions {
+        if options.dns == Dns::Captured {
+            options.dns = self.dns_listeners.verdict(&sandbox.uid, sandbox.netns_id());
         }
+        if options.udp == Udp::Captured {
+            options.udp = self.udp.supported(&sandbox.uid);
+        }
+        options
     }
 
     /// The number of pods whose DNS should be captured but that have no DNS listener.
@@ -402,7 +427,7 @@ impl AgentState {
         let lacks_listener = |sandbox: &&Arc<Sandbox>| match self.desired(&sandbox.uid) {
             DesiredState::Captured(desired) => {
                 self.rules.contains_key(&sandbox.uid)
-                    && self.effective_options(sandbox, desired.clone()) != desired
+                    && self.effective_options(sandbox, desired.clone()).dns != desired.dns
             }
             _ => false,
         };

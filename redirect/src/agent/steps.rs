@@ -9,8 +9,10 @@ use tracing::{debug, error, info, warn};
 
 use super::{Agent, blocking};
 use crate::agent::checkpoint::Sandbox;
-use crate::agent::state::{REDIRECTION_ANNOTATION, Redirection, RuleOrigin};
-use crate::rules::plan::{CaptureScope, Dns, PodOptions, pod_plan, reduced_plan};
+use crate::agent::state::{
+    REDIRECTION_ANNOTATION, Redirection, RuleOrigin, UDP_ANNOTATION, UDP_LABEL,
+};
+use crate::rules::plan::{CaptureScope, Dns, PodOptions, Udp, pod_plan, reduced_plan};
 use crate::rules::program;
 use crate::rules::program::ProgramOutcome;
 
@@ -86,6 +88,41 @@ impl Agent {
                 "not capturing the pod's DNS: ztunnel has no DNS listener (is ISTIO_META_DNS_CAPTURE false there?)"
             ),
             None => {}
+        }
+    }
+
+    pub(super) async fn check_udp_listeners(&mut self, sandbox: &Sandbox) {
+        let Sandbox {
+            namespace,
+            name,
+            uid,
+            ..
+        } = sandbox;
+        let Some(netns) = self.netns.get(uid).cloned() else {
+            self.remove_sandbox(sandbox);
+            return;
+        };
+        match blocking(move || program::has_udp_listeners(&netns)).await {
+            Ok(true) => self
+                .parts
+                .state
+                .udp_listeners_checked(sandbox, Udp::Captured),
+            Ok(false) => {
+                warn!(
+                    namespace,
+                    name,
+                    uid,
+                    "the label {UDP_LABEL} has no effect: ztunnel has no UDP sockets in the pod (is ENABLE_UDP false there?)"
+                );
+                self.parts
+                    .state
+                    .udp_listeners_checked(sandbox, Udp::Untouched);
+            }
+            Err(cause) => {
+                error!(namespace, name, uid, %cause, "failed to check for ztunnel's UDP sockets in the pod");
+                metrics::counter!("redirect_failures_total", "step" => "capture").increment(1);
+                self.parts.state.failed(uid, Instant::now());
+            }
         }
     }
 
@@ -178,37 +215,76 @@ impl Agent {
         name: &str,
         value: Option<Redirection>,
     ) {
+        if self
+            .write_annotation(
+                uid,
+                namespace,
+                name,
+                REDIRECTION_ANNOTATION,
+                value.map(Redirection::as_str),
+            )
+            .await
+        {
+            debug!(
+                namespace,
+                name,
+                value = value.map(Redirection::as_str),
+                "redirection annotated"
+            );
+            self.parts.state.annotated(uid, value);
+        }
+    }
+
+    pub(super) async fn annotate_udp(
+        &mut self,
+        uid: &str,
+        namespace: &str,
+        name: &str,
+        value: Udp,
+    ) {
+        if self
+            .write_annotation(
+                uid,
+                namespace,
+                name,
+                UDP_ANNOTATION,
+                (value == Udp::Captured).then_some("enabled"),
+            )
+            .await
+        {
+            self.parts.state.udp_annotated(uid, value);
+        }
+    }
+
+    /// Returns whether it was written. If not, a retry is scheduled.
+    async fn write_annotation(
+        &mut self,
+        uid: &str,
+        namespace: &str,
+        name: &str,
+        annotation: &'static str,
+        value: Option<&'static str>,
+    ) -> bool {
         let now = Instant::now();
         if now < self.annotate_after {
             self.parts.state.failed(uid, now);
-            return;
+            return false;
         }
+
         let key = ObjectKey::namespaced(Kind::Pod, namespace, name);
         let (status, owner) = (self.parts.status.clone(), uid.to_owned());
-        let written = blocking(move || {
-            let value = value.map(Redirection::as_str);
-            status.annotate(&key, &owner, REDIRECTION_ANNOTATION, value)
-        })
-        .await;
-        match written {
-            Ok(_) => {
-                debug!(
-                    namespace,
-                    name,
-                    value = value.map(Redirection::as_str),
-                    "redirection annotated"
-                );
-                self.parts.state.annotated(uid, value);
-            }
-            Err(cause) => {
-                // Otherwise every pod would block the event loop for the same timeout.
-                if cause.is_outage() {
-                    self.annotate_after = Instant::now() + API_OUTAGE_BACKOFF;
-                }
-                error!(namespace, name, %cause, "failed to annotate pod");
-                metrics::counter!("redirect_failures_total", "step" => "annotate").increment(1);
-                self.parts.state.failed(uid, Instant::now());
-            }
+        let Err(cause) = blocking(move || status.annotate(&key, &owner, annotation, value)).await
+        else {
+            return true;
+        };
+
+        // Otherwise every pod would block the event loop for the same timeout.
+        if cause.is_outage() {
+            self.annotate_after = Instant::now() + API_OUTAGE_BACKOFF;
         }
+        error!(namespace, name, %cause, "failed to annotate pod");
+        metrics::counter!("redirect_failures_total", "step" => "annotate").increment(1);
+        self.parts.state.failed(uid, Instant::now());
+        false
     }
 }

@@ -16,7 +16,7 @@ use netlink_packet_route::address::{AddressAttribute, AddressFlags};
 use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
 
 use crate::rules::model::Family;
-use crate::rules::plan::{Dns, Families, HostOptions, Inbound, PodOptions, Skipped, pod_plan};
+use crate::rules::plan::{Dns, Families, HostOptions, Inbound, PodOptions, Skipped, Udp, pod_plan};
 use crate::rules::probes::{ProbeKey, ProbeMode, ProbeOptions};
 use crate::rules::program;
 
@@ -63,6 +63,7 @@ pub(crate) fn run(family: Family) -> Result<(), SelfTestError> {
         },
         inbound: Inbound::Captured,
         dns: Dns::Captured,
+        udp: Udp::Untouched,
         outbound_interfaces: Vec::new(),
         probes: ProbeOptions::default(),
         skipped: Skipped::default(),

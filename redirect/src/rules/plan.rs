@@ -16,6 +16,7 @@
 mod host;
 mod machine;
 mod skipped;
+mod udp;
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -24,7 +25,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use capture::contract::{
     CONNECTION_MARK, DNS_PORT, INBOUND_HBONE_PORT, INBOUND_PLAINTEXT_PORT, MANGLE_TABLE, NAT_TABLE,
     ORIGINAL_SOURCE_MARK, ORIGINAL_SOURCE_ZONE, OUTBOUND_PORT, PACKET_MARK, RAW_TABLE, ROUTE_TABLE,
-    RULE_PRIORITY,
+    RULE_PRIORITY, UDP_TABLE,
 };
 
 pub(crate) use self::host::tag_plan;
@@ -46,7 +47,7 @@ const DNS_CAPTURE: &str = "ambient.istio.io/dns-capture";
 const REROUTE_INTERFACES: &str = "istio.io/reroute-virtual-interfaces";
 
 /// Every table that we may own in a pod, under any options.
-pub const POD_TABLES: [&str; 3] = [MANGLE_TABLE, NAT_TABLE, RAW_TABLE];
+pub const POD_TABLES: [&str; 4] = [MANGLE_TABLE, NAT_TABLE, RAW_TABLE, UDP_TABLE];
 
 /// Per-pod capture options.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -54,6 +55,7 @@ pub struct PodOptions {
     pub families: Families,
     pub inbound: Inbound,
     pub dns: Dns,
+    pub udp: Udp,
     /// Traffic that arrives from these interfaces is outbound: virtual machines and containers nested in the pod.
     pub outbound_interfaces: Vec<String>,
     pub probes: ProbeOptions,
@@ -75,6 +77,13 @@ pub enum Inbound {
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Dns {
+    Captured,
+    Untouched,
+}
+
+/// UDP other than DNS queries.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Udp {
     Captured,
     Untouched,
 }
@@ -104,6 +113,7 @@ impl PodOptions {
                         .collect()
                 })
                 .unwrap_or_default(),
+            udp: Udp::Untouched,
             probes: ProbeOptions::default(),
             skipped: Skipped::default(),
         }
@@ -143,8 +153,12 @@ pub struct Routing {
 }
 
 pub fn pod_plan(options: &PodOptions) -> PodPlan {
+    let mut tables = vec![mangle_table(), nat_table(options), raw_table(options.dns)];
+    if options.udp == Udp::Captured {
+        tables.push(udp::table(options));
+    }
     PodPlan {
-        tables: vec![mangle_table(), nat_table(options), raw_table(options.dns)],
+        tables,
         routing: families(options.families).map(routing).collect(),
     }
 }
@@ -163,6 +177,10 @@ pub enum CaptureScope {
 /// The plan for a pod that is leaving the mesh.
 pub fn reduced_plan(options: &PodOptions, scope: CaptureScope) -> PodPlan {
     let mut plan = pod_plan(options);
+    // A UDP flow needs no drain: its next datagram is sent directly.
+    plan.tables
+        .retain(|table| table.name != UDP_TABLE || scope != CaptureScope::Nothing);
+
     let nat = plan
         .tables
         .iter_mut()

@@ -16,7 +16,7 @@ use crate::rules::model::{Family, Table};
 use crate::rules::nftables::{ApplyOutcome, Drift, NftError, SetMembers, SyncOutcome};
 use crate::rules::plan::{Families, HostOptions, POD_TABLES, PodPlan, TAG_TABLE};
 use crate::rules::routes::RouteError;
-use crate::rules::{conntrack, dns_listener, nftables, plan, routes};
+use crate::rules::{conntrack, listeners, nftables, plan, routes};
 
 const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 
@@ -163,7 +163,12 @@ pub fn remove_machine(netns: &Netns) -> Result<(), ProgramError> {
 
 /// Whether the pod has a listener on the DNS capture port.
 pub fn has_dns_listener(netns: &Netns) -> Result<bool, ProgramError> {
-    in_netns(netns, || Ok(dns_listener::is_listening()?))
+    in_netns(netns, || Ok(listeners::has_dns()?))
+}
+
+/// Whether ztunnel has the sockets for a pod's captured UDP.
+pub fn has_udp_listeners(netns: &Netns) -> Result<bool, ProgramError> {
+    in_netns(netns, || Ok(listeners::has_udp()?))
 }
 
 /// How a pod's tables differ from the plan.

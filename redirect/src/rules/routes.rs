@@ -370,7 +370,7 @@ fn netlink_error(
 
 /// Runs rtnetlink requests on a dedicated runtime, because sockets belong to the namespace of the thread that opens
 /// them.
-fn with_rtnetlink<T>(
+pub(crate) fn with_rtnetlink<T>(
     requests: impl AsyncFnOnce(Handle) -> Result<T, RouteError>,
 ) -> Result<T, RouteError> {
     let runtime = tokio::runtime::Builder::new_current_thread()

@@ -26,7 +26,7 @@ use redirect::rules::model::{
     Action, BaseChain, Chain, ChainKind, Family, Hook, Match, Rule, Set, Table, Transport,
 };
 use redirect::rules::plan::{
-    CaptureScope, Dns, Families, Inbound, POD_TABLES, PodOptions, PodPlan, Skipped, pod_plan,
+    CaptureScope, Dns, Families, Inbound, POD_TABLES, PodOptions, PodPlan, Skipped, Udp, pod_plan,
     reduced_plan,
 };
 use redirect::rules::probes::ProbeOptions;
@@ -75,6 +75,7 @@ enum RoutingLeftover {
 fn options() -> impl Strategy<Value = PodOptions> {
     (any::<bool>(), any::<bool>(), any::<bool>(), any::<bool>()).prop_map(
         |(dual, captured, dns, vms)| PodOptions {
+            udp: Udp::Untouched,
             families: if dual { Families::Dual } else { Families::V4 },
             inbound: if captured {
                 Inbound::Captured
@@ -251,6 +252,7 @@ fn any_initial_state() -> impl Strategy<Value = InitialState> {
 /// Another program's table, with rules like ours.
 fn foreign_table() -> Table {
     let mut table = pod_plan(&PodOptions {
+        udp: Udp::Untouched,
         families: Families::Dual,
         inbound: Inbound::Captured,
         dns: Dns::Captured,
@@ -327,6 +329,7 @@ impl TableAnomaly {
             Self::DropPolicy(table) => {
                 // The first base chain of the planned table, with the planned hook.
                 let plan = pod_plan(&PodOptions {
+                    udp: Udp::Untouched,
                     families: Families::V4,
                     inbound: Inbound::Captured,
                     dns: Dns::Untouched,
@@ -356,6 +359,7 @@ impl TableAnomaly {
                     .nested_hook()
                     .push_num(match base.hook {
                         Hook::Prerouting => 0,
+                        Hook::Input => 1,
                         Hook::Output => 3,
                         Hook::Postrouting => 4,
                     })
@@ -699,6 +703,7 @@ fn a_plan_converges_from_any_state_and_leaves_foreign_objects_untouched() {
 #[test]
 fn a_plan_converges_from_each_known_kind_of_leftover() {
     let plan = pod_plan(&PodOptions {
+        udp: Udp::Untouched,
         families: Families::Dual,
         inbound: Inbound::Captured,
         dns: Dns::Captured,

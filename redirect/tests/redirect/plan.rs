@@ -5,8 +5,8 @@
 use std::path::Path;
 
 use redirect::rules::plan::{
-    CaptureScope, Dns, Families, HostOptions, Inbound, PodOptions, Skipped, host_plan, pod_plan,
-    reduced_plan,
+    CaptureScope, Dns, Families, HostOptions, Inbound, PodOptions, Skipped, Udp, host_plan,
+    pod_plan, reduced_plan,
 };
 use redirect::rules::probes::ProbeOptions;
 
@@ -28,6 +28,7 @@ fn check(name: &str, text: &str) {
 
 fn options() -> PodOptions {
     PodOptions {
+        udp: Udp::Untouched,
         families: Families::Dual,
         inbound: Inbound::Captured,
         dns: Dns::Untouched,

@@ -162,6 +162,8 @@ fn evaluate(
         server_name: OnceLock::new(),
         routed: OnceLock::new(),
         endpoint: OnceLock::new(),
+        flow: OnceLock::new(),
+        protocol: network_policy::Protocol::Tcp,
     };
     let claims = jwt.as_ref().map(|jwt| &jwt.claims);
     let access = policies.http_context(

@@ -131,6 +131,16 @@ pub const VARIABLES: &[Variable] = &[
         "gateway: how long an HTTP connection stays open without a request",
     ),
     variable(
+        "UDP_IDLE_TIMEOUT",
+        "120s",
+        "gateway: time without a datagram after which a UDP flow ends",
+    ),
+    variable(
+        "MAX_UDP_FLOWS_PER_LISTENER",
+        "1024",
+        "gateway: maximum flows of a UDP listener; the longest idle is evicted",
+    ),
+    variable(
         "CONNECTION_INACTIVITY_TIMEOUT",
         "1h",
         "gateway: how long any client connection stays open without a byte in either direction; it is closed at most a quarter later",

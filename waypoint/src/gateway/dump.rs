@@ -8,6 +8,7 @@ use l7_rules::gateway::{Listener, Route};
 use serde::Serialize;
 
 use super::Gateway;
+use super::port::Port;
 use super::secret::CertificateSummary;
 
 #[derive(Serialize)]
@@ -83,6 +84,7 @@ impl Gateway {
         let gateway = snapshot.listeners.as_deref();
         let listeners = gateway.iter().flat_map(|gateway| gateway.ports());
         let listeners = listeners.flat_map(|port| port.listeners());
+        let listeners = listeners.chain(gateway.iter().flat_map(|gateway| gateway.udp_listeners()));
         let backend_certificate = gateway.map(|gateway| gateway.backend_certificate.clone());
         GatewayDump {
             proxy_protocol: gateway.is_some_and(|gateway| gateway.proxy_protocol),
@@ -103,7 +105,7 @@ impl Gateway {
 }
 
 impl ListenerDump {
-    fn new(listener: &Listener, ports: &BTreeMap<u16, Result<(), String>>) -> Self {
+    fn new(listener: &Listener, ports: &BTreeMap<Port, Result<(), String>>) -> Self {
         let tls = listener.tls.as_ref();
         let validation = tls.and_then(|tls| tls.client_validation.as_ref());
         Self {
@@ -111,7 +113,7 @@ impl ListenerDump {
             protocol: listener.kind.as_str_name(),
             port: listener.port,
             target_port: listener.target_port,
-            listening: ports.get(&listener.target_port) == Some(&Ok(())),
+            listening: ports.get(&Port::of(listener)) == Some(&Ok(())),
             hostname: listener.hostname.clone(),
             certificates: tls.map(|tls| tls.certificates.clone()).unwrap_or_default(),
             client_validation: validation.map(|validation| validation.mode().as_str_name()),

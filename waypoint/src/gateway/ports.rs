@@ -16,7 +16,8 @@ use tokio::task::JoinSet;
 use tokio::time::sleep;
 use tracing::{debug, info, warn};
 
-use super::{Gateway, connection};
+use super::port::Port;
+use super::{Gateway, connection, udp};
 
 /// How often a port that could not be bound is tried again.
 const BIND_RETRY_INTERVAL: Duration = Duration::from_secs(1);
@@ -55,21 +56,25 @@ pub async fn serve(gateway: Arc<Gateway>, ready: ReadyHandle) {
     loop {
         let listeners = snapshots.borrow_and_update().listeners.clone();
         let wanted = listeners.iter().flat_map(|listeners| listeners.ports());
-        let mut wanted: BTreeSet<u16> = wanted.map(|port| port.target_port).collect();
+        let mut wanted: BTreeSet<Port> = wanted.map(|port| Port::Tcp(port.target_port)).collect();
+        let for_udp = listeners
+            .iter()
+            .flat_map(|listeners| listeners.udp_listeners());
+        wanted.extend(for_udp.map(|listener| Port::of(listener)));
         // ztunnel listens there. A gateway that is a waypoint has the listener only to get the port into its Service.
         if proxy.state.read().is_captured_gateway(&proxy.local) {
-            wanted.remove(&hbone::wire::PORT);
+            wanted.remove(&Port::Tcp(hbone::wire::PORT));
         }
 
         // The port is not reserved, so a listener may have it.
-        if wanted.contains(&ENVOY_STATS_PORT) {
+        if wanted.contains(&Port::Tcp(ENVOY_STATS_PORT)) {
             envoy_stats = None;
         } else if envoy_stats.is_none() && listeners.is_some() {
             envoy_stats = serve_envoy_stats(&gateway);
         }
         ports.reconcile(&gateway, &wanted);
         unbound.set((wanted.len() - ports.open.len()) as f64);
-        let is_bound = |port: &u16| is_reserved(*port) || ports.open.contains_key(port);
+        let is_bound = |port: &Port| is_reserved(*port) || ports.open.contains_key(port);
         let all_bound = wanted.iter().all(is_bound);
         if !is_ready && all_bound && listeners.is_some() && proxy.state.read().settings.is_some() {
             is_ready = true;
@@ -112,19 +117,23 @@ fn serve_envoy_stats(gateway: &Gateway) -> Option<Shutdown> {
 #[derive(Default)]
 struct Ports {
     /// Dropping an entry closes its listening socket.
-    open: BTreeMap<u16, Shutdown>,
+    open: BTreeMap<Port, Shutdown>,
     /// Each ends with its last connection, and returns its port if the socket failed.
-    tasks: JoinSet<Option<u16>>,
+    tasks: JoinSet<Option<Port>>,
 }
 
 impl Ports {
-    fn reconcile(&mut self, gateway: &Arc<Gateway>, wanted: &BTreeSet<u16>) {
+    fn reconcile(&mut self, gateway: &Arc<Gateway>, wanted: &BTreeSet<Port>) {
         let mut results = gateway.ports.lock();
         results.retain(|port, _| wanted.contains(port));
         self.open.retain(|port, _| {
             let is_wanted = wanted.contains(port);
             if !is_wanted {
-                info!(port, "stopped listening");
+                info!(
+                    port = port.number(),
+                    protocol = port.protocol(),
+                    "stopped listening"
+                );
             }
             is_wanted
         });
@@ -134,25 +143,58 @@ impl Ports {
             }
             let result = self.bind(gateway, port);
             match &result {
-                Ok(()) => info!(port, "listening"),
+                Ok(()) => info!(
+                    port = port.number(),
+                    protocol = port.protocol(),
+                    "listening"
+                ),
                 Err(_) if results.get(&port) == Some(&result) => {}
-                Err(error) => warn!(port, error, "cannot listen"),
+                Err(error) => warn!(
+                    port = port.number(),
+                    protocol = port.protocol(),
+                    error,
+                    "cannot listen"
+                ),
             }
             results.insert(port, result);
         }
     }
 
-    fn bind(&mut self, gateway: &Arc<Gateway>, port: u16) -> Result<(), String> {
-        if is_reserved(port) {
-            return Err("the port is reserved for the admin, metrics or readiness server".into());
+    fn bind(&mut self, gateway: &Arc<Gateway>, port: Port) -> Result<(), String> {
+        match port {
+            _ if is_reserved(port) => {
+                Err("the port is reserved for the admin, metrics or readiness server".into())
+            }
+            Port::Tcp(number) => self.bind_tcp(gateway, number),
+            Port::Udp(number) => self.bind_udp(gateway, number),
         }
+    }
+
+    fn bind_udp(&mut self, gateway: &Arc<Gateway>, port: u16) -> Result<(), String> {
+        let socket =
+            udp::bind((gateway.config.address, port).into()).map_err(|error| error.to_string())?;
+        let (close, closed) = shutdown::channel();
+        self.open.insert(Port::Udp(port), close);
+
+        let gateway = Arc::clone(gateway);
+        let listening = async move {
+            let error = udp::serve(gateway, socket, closed).await.err()?;
+            warn!(port, protocol = "udp", %error, "listening socket failed");
+            Some(Port::Udp(port))
+        };
+        self.tasks
+            .spawn(ops::task::supervised("gateway listener", listening));
+        Ok(())
+    }
+
+    fn bind_tcp(&mut self, gateway: &Arc<Gateway>, port: u16) -> Result<(), String> {
         let socket = ops::listen::bind((gateway.config.address, port).into());
         let socket = socket.map_err(|error| error.to_string())?;
         // Accepted sockets inherit it.
         let keepalive = SockRef::from(&socket).set_tcp_keepalive(&KEEPALIVE);
         keepalive.map_err(|error| error.to_string())?;
         let (close, closed) = shutdown::channel();
-        self.open.insert(port, close);
+        self.open.insert(Port::Tcp(port), close);
         // The gateway's limiters close connections before this is reached, unless the workers fall behind.
         let limit = 2 * (gateway.proxy.limits.connections + gateway.config.handshakes);
         let gateway = Arc::clone(gateway);
@@ -161,7 +203,7 @@ impl Ports {
             let served = ops::serve::serve(socket, "gateway", limit, closed, accept).await;
             let error = served.err()?;
             warn!(port, %error, "listening socket failed");
-            Some(port)
+            Some(Port::Tcp(port))
         };
         self.tasks
             .spawn(ops::task::supervised("gateway listener", listening));
@@ -169,6 +211,6 @@ impl Ports {
     }
 }
 
-fn is_reserved(port: u16) -> bool {
-    AdminPorts::DEFAULT.contains(port)
+fn is_reserved(port: Port) -> bool {
+    matches!(port, Port::Tcp(number) if AdminPorts::DEFAULT.contains(number))
 }

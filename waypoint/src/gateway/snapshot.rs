@@ -103,7 +103,7 @@ impl Snapshot {
                 let settings = listener.tls.as_ref().unwrap_or(&missing);
                 Some(Termination::new(kind, settings, certificates.clone()).map(Arc::new))
             }
-            (None, Kind::Http | Kind::Tcp | Kind::TlsPassthrough) => None,
+            (None, Kind::Http | Kind::Tcp | Kind::TlsPassthrough | Kind::Udp) => None,
         };
         let problem = match &termination {
             Some(Ok(termination)) => termination.problem(),

@@ -92,6 +92,7 @@ pub(super) fn config_dump(admin: &AdminState) -> AdminResponse {
     let mut certificates: Vec<_> = states.iter().map(certificate_dump).collect();
     certificates.sort_by(|a, b| a.identity.cmp(&b.identity));
 
+    let enforces_network_policy = admin.mesh.read().enforces_network_policy();
     let settings = admin.config.iter();
     let state = State {
         version: version(admin),
@@ -102,6 +103,7 @@ pub(super) fn config_dump(admin: &AdminState) -> AdminResponse {
         workload_state: admin.proxies.view(),
         recent_failures: admin.recorder.recent_failures.latest(),
         ejected_endpoints: admin.endpoints.ejected(),
+        enforces_network_policy: Some(enforces_network_policy),
     };
 
     // Reads a file, so it must not run under the mesh lock.

@@ -34,6 +34,7 @@ pub(crate) struct ExplainQuery<'q> {
     pub destination: &'q str,
     /// Optional if the service has exactly one port.
     pub port: Option<u16>,
+    pub protocol: network_policy::Protocol,
 }
 
 /// Explains a connection.
@@ -46,7 +47,7 @@ pub(crate) fn explain(
 ) -> Result<Explanation, ExplainError> {
     let source = names::source(ctx, query.source)?;
     let destination = names::destination(ctx, query, &source)?;
-    Ok(path::trace(ctx, &source, destination))
+    Ok(path::trace(ctx, &source, destination, query.protocol))
 }
 
 fn summarize(ctx: ExplainContext<'_>, workload: &Workload) -> WorkloadSummary {

@@ -15,7 +15,8 @@ use super::AdminState;
 use super::explain::{ExplainContext, ExplainQuery, explain};
 
 const USAGE: &str = "usage: /debug/explain?source=NAMESPACE/POD&destination=SERVICE&port=PORT\n\
-source may be an address, destination an address or NAMESPACE/POD; port is optional for a service with a single port\n";
+source may be an address, destination an address or NAMESPACE/POD; port is optional for a service with a single port;\n\
+protocol=udp explains a UDP flow\n";
 
 pub(super) fn page(admin: &AdminState, request: &AdminRequest) -> AdminResponse {
     let value = |key| request.query_value(key).filter(|value| !value.is_empty());
@@ -24,7 +25,13 @@ pub(super) fn page(admin: &AdminState, request: &AdminRequest) -> AdminResponse 
     else {
         return text(StatusCode::BAD_REQUEST, USAGE);
     };
+    let protocol = match value("protocol") {
+        None | Some("tcp") => network_policy::Protocol::Tcp,
+        Some("udp") => network_policy::Protocol::Udp,
+        Some(_) => return text(StatusCode::BAD_REQUEST, USAGE),
+    };
     let query = ExplainQuery {
+        protocol,
         source,
         destination,
         port,

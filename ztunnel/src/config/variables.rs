@@ -314,6 +314,21 @@ pub const VARIABLES: &[Variable] = &[
         "time a pod's DNS connection may go without a query, or leave a response unread",
     ),
     variable(
+        "ENABLE_UDP",
+        "false",
+        "whether pods with the label culvert.io/udp=enabled have their UDP tunnelled",
+    ),
+    variable(
+        "UDP_IDLE_TIMEOUT",
+        "120s",
+        "time without a datagram after which a UDP flow ends",
+    ),
+    variable(
+        "MAX_UDP_FLOWS_PER_POD",
+        "1024",
+        "maximum UDP flows per pod, each for outbound, tunnelled inbound and plaintext inbound; the longest idle is evicted",
+    ),
+    variable(
         "SOCKS5_HANDSHAKE_TIMEOUT",
         "10s",
         "time a SOCKS5 client has to complete its request",

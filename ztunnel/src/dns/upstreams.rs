@@ -240,7 +240,11 @@ pub(crate) async fn relay_datagram(
     single_exchange(server, over_udp(context, server, request, is_reply)).await
 }
 
-async fn single_exchange(
+/// Limits the time of an exchange with one server.
+///
+/// # Errors
+/// The server failed or timed out.
+pub(crate) async fn single_exchange(
     server: SocketAddr,
     exchange: impl Future<Output = io::Result<Vec<u8>>>,
 ) -> Result<Vec<u8>, UpstreamError> {

@@ -106,7 +106,7 @@ pub(super) fn inherit(socket: OwnedFd) -> io::Result<TcpListener> {
     Ok(listener)
 }
 
-fn listen_options(inpod: &InPodConfig) -> ListenOptions {
+pub(super) fn listen_options(inpod: &InPodConfig) -> ListenOptions {
     ListenOptions {
         mark: Some(inpod.mark),
         reuse_port: inpod.port_reuse == PortReuse::Shared,

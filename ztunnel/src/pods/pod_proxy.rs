@@ -8,7 +8,7 @@ use capture::Netns;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
-use tracing::{Instrument as _, info_span};
+use tracing::{Instrument as _, info_span, warn};
 
 use super::listener::Listener;
 use super::listener_kind::{self, ListenerKind};
@@ -16,11 +16,13 @@ use super::state::Pod;
 use crate::hot_restart::NamedSockets;
 use crate::proxy::context::{Capture, PodContext, SharedState, StartError};
 use crate::proxy::dns::{self, DnsProxy};
+use crate::proxy::udp::UdpProxy;
 
 pub(crate) struct PodProxy {
     pub context: Arc<PodContext>,
     /// Cleared when the proxy stops accepting.
     listeners: Mutex<Vec<(ListenerKind, Arc<TcpListener>)>>,
+    udp: Mutex<Option<UdpProxy>>,
 }
 
 impl PodProxy {
@@ -59,6 +61,13 @@ impl PodProxy {
             });
             listeners.push((kind, Arc::new(socket.map_err(listen_error(kind.port()))?)));
         }
+        // An application may have one of the ports. Its TCP is served all the same, and the node agent reports the rest.
+        let udp = settings.udp.filter(|_| capture == Capture::Redirected).and_then(|config| {
+            let options = listener_kind::listen_options(&settings.inpod);
+            let started = UdpProxy::start(&context, config, options, accept_switch.subscribe(), |name| inherited.take(name));
+            started.inspect_err(|error| warn!(pod = %pod.info, %error, "cannot open the UDP ports 15001, 15006 and 15008 in the pod")).ok()
+        });
+
         for (kind, socket) in listeners.iter().cloned() {
             let span = info_span!("proxy", wl = %pod.info);
             let pod = Arc::clone(&context);
@@ -73,11 +82,15 @@ impl PodProxy {
         Ok(Self {
             context,
             listeners: Mutex::new(listeners),
+            udp: Mutex::new(udp),
         })
     }
 
     /// Adds duplicates of the pod's listeners, for another process to accept from.
     pub(super) fn export_listeners(&self, sockets: &mut NamedSockets) -> io::Result<()> {
+        if let Some(udp) = &*self.udp.lock() {
+            udp.export(|name, socket| sockets.add(name, &socket))?;
+        }
         let listeners = self.listeners.lock();
         let mut listeners = listeners.iter();
         listeners.try_for_each(|(kind, listener)| sockets.add(kind.name(), &**listener))
@@ -86,5 +99,6 @@ impl PodProxy {
     pub(super) fn stop_accepting(&self) {
         self.context.stop_accepting();
         self.listeners.lock().clear();
+        self.udp.lock().take();
     }
 }

@@ -18,6 +18,7 @@ use parking_lot::Mutex;
 use slab::Slab;
 use spiffe::SpiffeId;
 
+use super::network_policies::CheckedFlow;
 use super::suspended::RelayCollector;
 use crate::failure::Failure;
 use crate::intern::Interner;
@@ -31,6 +32,8 @@ pub(crate) const HBONE: &str = "HBONE";
 pub(crate) const DOUBLE_HBONE: &str = "DOUBLEHBONE";
 pub(crate) const LINKERD: &str = "LINKERD";
 pub(crate) const SAME_NODE: &str = "SAMENODE";
+pub(crate) const UDP: &str = "UDP";
+pub(crate) const CONNECT_UDP: &str = "CONNECTUDP";
 
 /// The attributes of an inbound connection that authorization policies match on.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -165,6 +168,8 @@ struct ShardState {
     all_stopped: Option<StopReason>,
     /// Requests to suspend that their connections have not seen yet, by key.
     suspending: HashMap<usize, Arc<RelayCollector>>,
+    /// What NetworkPolicies decide, by key. Apart from the entries, so that it takes no memory while none is enforced.
+    flows: foldhash::HashMap<usize, CheckedFlow>,
 }
 
 impl Shard {
@@ -252,6 +257,21 @@ impl ConnectionTracker {
             }
         }
         stopped
+    }
+
+    /// Stops the connections that NetworkPolicies deny.
+    pub(crate) fn recheck_flows(&self, store: &mesh::Store, network: &str) {
+        for shard in &self.shards {
+            let ShardState { entries, flows, .. } = &mut *shard.state.lock();
+            flows.retain(|key, flow| {
+                let Err(denial) = flow.recheck(store, network) else {
+                    return true;
+                };
+                entries[*key].set_verdict(denial.to_string().into());
+                shard.stop(&mut entries[*key], StopReason::Denied);
+                false
+            });
+        }
     }
 
     /// Stops all open connections and any that are registered later.
@@ -392,6 +412,23 @@ impl TrackedConnection {
         self.shard.state.lock().entries[self.key as usize].set_verdict(verdict);
     }
 
+    pub(crate) fn set_flow(&self, flow: CheckedFlow) {
+        self.shard
+            .state
+            .lock()
+            .flows
+            .insert(self.key as usize, flow);
+    }
+
+    pub(crate) fn flow(&self) -> Option<CheckedFlow> {
+        self.shard
+            .state
+            .lock()
+            .flows
+            .get(&(self.key as usize))
+            .cloned()
+    }
+
     /// Records that an outbound connection is retried on another hop.
     pub(crate) fn set_hop(&self, view: ConnectionView) {
         self.shard.state.lock().entries[self.key as usize].info = SharedInfo::intern(None, view);
@@ -404,10 +441,14 @@ impl Drop for TrackedConnection {
         if !state.suspending.is_empty() {
             state.suspending.remove(&(self.key as usize));
         }
+        if !state.flows.is_empty() {
+            state.flows.remove(&(self.key as usize));
+        }
         let entries = &mut state.entries;
         entries.remove(self.key as usize);
         if entries.is_empty() && entries.capacity() > MAX_IDLE_CAPACITY {
             *entries = Slab::new();
+            state.flows.shrink_to_fit();
         }
     }
 }

@@ -24,6 +24,7 @@ use capture::Netns;
 use identity::{CertificateError, CertificateSource, Certificates, WorkloadCertificate};
 use mesh::workload::TunnelProtocol;
 use mesh::{AccessHistory, PodUid, Workload};
+use network_policy::Protocol;
 use ops::shutdown::{DrainSignal, Shutdown};
 use ops::workers::{WorkerId, Workers};
 use parking_lot::Mutex;
@@ -46,7 +47,9 @@ pub(crate) use self::local_tunnels::LocalTunnels;
 use super::connections::{ConnectionTracker, InboundAttributes, StopReason};
 use super::throughput_hints::ThroughputHints;
 use crate::binding::PodInfo;
-use crate::config::{Baggage, ConfigWait, DecisionLog, InPodConfig, SameNode, Socks5, TcpConfig};
+use crate::config::{
+    Baggage, ConfigWait, DecisionLog, InPodConfig, SameNode, Socks5, TcpConfig, UdpConfig,
+};
 use crate::dns::Resolver;
 use crate::dns::hostnames::HostResolver;
 use crate::dns::upstreams::SocketContext;
@@ -85,6 +88,7 @@ pub(crate) struct ProxySettings {
     pub network: Arc<str>,
     pub inpod: InPodConfig,
     pub same_node: SameNode,
+    pub udp: Option<UdpConfig>,
     pub socks5: Socks5,
     pub socks5_handshake_timeout: Duration,
     pub tcp: TcpConfig,
@@ -125,6 +129,8 @@ pub(crate) struct PodContext {
     pub shared: Arc<SharedState>,
     pub connections: ConnectionTracker,
     pub limiters: PodLimiters,
+    /// Set if the pod has sockets for UDP.
+    pub udp: OnceLock<Arc<super::udp::Flows>>,
     /// Which source address the application sees.
     pub source: SourceMode,
     pools: Box<[OnceLock<hbone::Pool>]>,
@@ -175,6 +181,7 @@ impl PodContext {
             }),
             connections: ConnectionTracker::new(workers),
             limiters: PodLimiters::new(shared.settings.limits),
+            udp: OnceLock::new(),
             source,
             pools: (0..workers).map(|_| OnceLock::new()).collect(),
             tunnels: (0..workers).map(|_| Default::default()).collect(),
@@ -322,6 +329,25 @@ impl PodContext {
         recorder.record_rejection(&labels, src, dst, failure);
     }
 
+    /// Like [`Self::record_rejection`], for the UDP flow of this datagram.
+    pub(crate) fn record_udp_rejection(
+        &self,
+        reporter: Reporter,
+        datagram: capture::udp::Envelope,
+        failure: &Failure,
+    ) {
+        let labels = ConnectionLabels {
+            protocol: Protocol::Udp,
+            ..self.rejection_labels(reporter, None)
+        };
+        self.shared.recorder.record_rejection(
+            &labels,
+            datagram.source,
+            datagram.destination,
+            failure,
+        );
+    }
+
     /// Labels for a rejection: this pod on its side, and only the authenticated identity, if any, on the other.
     fn rejection_labels(
         &self,
@@ -351,6 +377,7 @@ impl PodContext {
             source,
             destination,
             service: None,
+            protocol: Protocol::Tcp,
             security: authenticated.map_or(Security::Unknown, |(_, security)| security),
         }
     }

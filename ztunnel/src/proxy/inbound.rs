@@ -12,7 +12,7 @@ use std::time::Instant;
 
 use futures_util::FutureExt as _;
 use futures_util::future::{Either, OptionFuture, ready};
-use hbone::wire::MalformedRequest;
+use hbone::wire::{MalformedRequest, Payload};
 use hbone::{
     Incoming, ResumeError, ResumedStream, ServeError, Stream, SuspendedTunnel, TunnelFault,
 };
@@ -194,6 +194,8 @@ struct StreamHandler {
 }
 
 impl hbone::Handler for StreamHandler {
+    const ACCEPTS_UDP: bool = true;
+
     fn established(&self, _: &SpiffeId) {
         drop(self.half_open.lock().take());
     }
@@ -219,11 +221,15 @@ impl hbone::Handler for StreamHandler {
 }
 
 impl StreamHandler {
-    /// Connects to the application. Returns `None` if the stream was rejected, which has been recorded.
+    /// Connects to the application. Returns `None` if the stream was rejected or was a UDP flow, which has been recorded.
     async fn open(self: Arc<Self>, mut incoming: Incoming) -> Option<InboundStream> {
         let pod = &self.ctx.pod;
         // The stream tasks of an aborted tunnel end slightly later; the pod must wait for their records.
         let drain_guard = pod.drain_guard();
+        if incoming.request.payload == Payload::Udp {
+            Box::pin(super::udp::inbound::serve_stream(&self.ctx, incoming)).await;
+            return None;
+        }
         let authorized = self.ctx.authorize(&incoming.request, &incoming.peer);
         let app = match authorized.await {
             Ok(authorized) => authorized.connect(pod, incoming.cancelled()).await,

@@ -29,8 +29,8 @@ use tracing::{Instrument as _, debug_span};
 
 use self::attempts::{ConnectAttempts, ConnectedUpstream};
 pub(crate) use self::client::ClientSocket;
-pub(super) use self::hop::Upstream;
 use self::hop::{Hop, RejectedRoute};
+pub(super) use self::hop::{PodDialer, Upstream};
 pub(super) use self::same_node::SameNodeConnection;
 use super::connections::TrackedConnection;
 use super::context::{PodContext, reset};
@@ -212,12 +212,27 @@ impl OutboundContext<'_> {
         let route = self.reroute_declared(route, tried).await?;
         let shortcut = same_node::shortcut(self, &route);
         let domain = domain_of(&route, self.source);
+        let flow = self.egress_flow(&route);
         let mut hop = Hop::from_route(route)?;
+        hop.flow = flow;
         hop.domain = domain;
         Ok(match shortcut {
             Some(shortcut) => hop.with_shortcut(shortcut),
             None => hop,
         })
+    }
+
+    fn egress_flow(&self, route: &Route) -> Option<Box<network_policy::Flow>> {
+        self.source.network_policy.as_ref()?;
+        let egress = route::egress::Egress {
+            store: &self.pod.shared.mesh.read(),
+            network: &self.pod.shared.settings.network,
+            source: self
+                .source
+                .policy_endpoint(self.reported_source().unwrap_or(self.peer).ip()),
+            original: self.original,
+        };
+        egress.flow(route).map(Box::new)
     }
 
     /// Looks up the owner of a declared endpoint's address and reroutes to it. The owner may be known only now, after
@@ -390,7 +405,7 @@ impl OpenConnection {
     }
 }
 
-fn labels(
+pub(super) fn labels(
     source: &Workload,
     destination: PeerLabels,
     service: Option<&Service>,
@@ -403,6 +418,7 @@ fn labels(
         destination,
         service: service.map(Into::into),
         security,
+        protocol: network_policy::Protocol::Tcp,
     }
 }
 

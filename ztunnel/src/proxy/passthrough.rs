@@ -7,14 +7,16 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use futures_util::TryFutureExt as _;
 use hbone::SocketPair;
+use network_policy::Protocol;
 use ops::workers::WorkerId;
 use tokio::net::TcpStream;
 
 use super::connections::{ConnectionView, InboundAttributes, LINKERD, TCP, TrackedConnection};
 use super::context::{PodContext, reset};
 use super::relay::{Ending, relay_linkerd, relay_sockets};
-use super::{linkerd, open_routes};
+use super::{linkerd, network_policies, open_routes};
 use crate::failure::Failure;
 use crate::route;
 use crate::telemetry::{
@@ -65,63 +67,25 @@ async fn handle(
         .await;
         return Ok(());
     }
-    pod.prefetch_labels(&workload, peer.ip());
-    let (source, service) = {
-        let store = pod.shared.mesh.read();
-        let source = store
-            .workload_by_ip(&pod.shared.settings.network, peer.ip())
-            .map(|source| PeerLabels::from_workload(source));
-        let candidates = route::candidate_services(&store, &workload);
-        let service = route::destination_service(&candidates, &workload, destination.port(), None);
-        (
-            source.unwrap_or_default(),
-            service.as_deref().map(Into::into),
-        )
-    };
-    let record = pod.shared.recorder.open(
-        worker,
-        ConnectionInfo {
-            labels: ConnectionLabels {
-                reporter: Reporter::Destination,
-                source,
-                destination: PeerLabels::with_identity_of(&workload),
-                service,
-                security: Security::Unknown,
-            },
-            source: peer,
-            destination,
-            authority: None,
-        },
-    );
     let waypoint = match workload.linkerd {
         Some(_) => Box::pin(open_routes::Waypoint::find(pod, &workload, destination)).await,
         None => None,
     };
-    let attrs = InboundAttributes {
-        is_sent_to_waypoint: waypoint.is_some(),
-        source_ip: peer.ip(),
-        identity: None,
-        claimed_caller: None,
-        claimed_rules: None,
+    let plaintext = PlaintextClient {
+        pod,
+        worker,
+        workload: &workload,
+        peer,
         destination,
+        protocol: Protocol::Tcp,
     };
-    let view = ConnectionView {
-        src: peer,
-        original_dst: None,
-        actual_dst: destination,
-        protocol: if waypoint.is_some() { LINKERD } else { TCP },
-        verdict: None,
+    let Some((record, mut tracked)) = plaintext
+        .admit(if waypoint.is_some() { LINKERD } else { TCP })
+        .await
+    else {
+        reset(client);
+        return Ok(());
     };
-    let mut tracked = pod.connections.track(worker, Some(attrs.clone()), view);
-
-    match pod.authorize(&attrs).await {
-        Ok(verdict) => tracked.set_verdict(verdict),
-        Err(denied) => {
-            reset(client);
-            record.close(Err(denied));
-            return Ok(());
-        }
-    }
 
     if let Some(waypoint) = waypoint {
         match Box::pin(waypoint.connect(pod, &workload, peer)).await {
@@ -154,6 +118,111 @@ async fn handle(
     };
     relay(pod, sockets, destination, record, tracked).await;
     Ok(())
+}
+
+/// A connection or a UDP flow that did not come through a tunnel.
+pub(super) struct PlaintextClient<'a> {
+    pub pod: &'a PodContext,
+    pub worker: WorkerId,
+    pub workload: &'a mesh::Workload,
+    pub peer: SocketAddr,
+    pub destination: SocketAddr,
+    pub protocol: Protocol,
+}
+
+impl PlaintextClient<'_> {
+    /// Records, tracks and authorizes it. `None` if it is denied. `transport` is its [`ConnectionView::protocol`].
+    pub(super) async fn admit(
+        self,
+        transport: &'static str,
+    ) -> Option<(ConnectionRecord, TrackedConnection)> {
+        let record = self.open_record();
+        let Self {
+            pod,
+            worker,
+            workload,
+            peer,
+            destination,
+            protocol,
+        } = self;
+        let attrs = InboundAttributes {
+            is_sent_to_waypoint: transport == LINKERD,
+            source_ip: peer.ip(),
+            identity: None,
+            claimed_caller: None,
+            claimed_rules: None,
+            destination,
+        };
+        let view = ConnectionView {
+            src: peer,
+            original_dst: None,
+            actual_dst: destination,
+            protocol: transport,
+            verdict: None,
+        };
+        let tracked = pod.connections.track(worker, Some(attrs.clone()), view);
+
+        let inbound = network_policies::Inbound {
+            peer: peer.ip(),
+            identity: None,
+            claimed_caller: None,
+            destination,
+            protocol,
+        };
+        match inbound
+            .authorize(pod, workload, &tracked)
+            .and_then(|()| pod.authorize(&attrs))
+            .await
+        {
+            Ok(verdict) => tracked.set_verdict(verdict),
+            Err(denied) => {
+                record.close(Err(denied));
+                return None;
+            }
+        }
+        Some((record, tracked))
+    }
+
+    fn open_record(&self) -> ConnectionRecord {
+        let Self {
+            pod,
+            worker,
+            workload,
+            peer,
+            destination,
+            protocol,
+        } = *self;
+        pod.prefetch_labels(workload, peer.ip());
+        let (source, service) = {
+            let store = pod.shared.mesh.read();
+            let source = store
+                .workload_by_ip(&pod.shared.settings.network, peer.ip())
+                .map(|source| PeerLabels::from_workload(source));
+            let candidates = route::candidate_services(&store, workload);
+            let service =
+                route::destination_service(&candidates, workload, destination.port(), None);
+            (
+                source.unwrap_or_default(),
+                service.as_deref().map(Into::into),
+            )
+        };
+        pod.shared.recorder.open(
+            worker,
+            ConnectionInfo {
+                labels: ConnectionLabels {
+                    reporter: Reporter::Destination,
+                    source,
+                    destination: PeerLabels::with_identity_of(workload),
+                    service,
+                    security: Security::Unknown,
+                    protocol,
+                },
+                source: peer,
+                destination,
+                authority: None,
+            },
+        )
+    }
 }
 
 /// Relays until the connection ends.

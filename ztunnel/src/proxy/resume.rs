@@ -95,7 +95,12 @@ impl ParsedBatch {
     pub(crate) fn is_ready(&self, pod: &PodContext, pods: &dyn ServedPods) -> bool {
         let is_ready = |pod: &PodContext, connection: &SuspendedConnection| {
             let attrs = connection.attrs.as_ref();
-            pod.is_accepting() && attrs.is_none_or(|attrs| pod.can_reauthorize(attrs))
+            pod.is_accepting()
+                && attrs.is_none_or(|attrs| pod.can_reauthorize(attrs))
+                && connection
+                    .flow
+                    .as_ref()
+                    .is_none_or(|flow| super::network_policies::can_resume(pod, flow))
         };
         let relays = self.relays.iter().map(|relay| &relay.connection);
         let mut own = self.streams.iter().flatten().chain(relays);
@@ -334,6 +339,10 @@ impl Target<'_> {
         let tracked = (pod.connections).track(self.worker, connection.attrs, connection.view);
         if is_inbound {
             pod.reauthorize_resumed(&tracked);
+        }
+        if let Some(flow) = connection.flow {
+            tracked.set_flow(flow);
+            pod.shared.reauthorize.notify_one();
         }
         (record, tracked)
     }

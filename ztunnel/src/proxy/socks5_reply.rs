@@ -48,6 +48,7 @@ impl Reply {
     pub(crate) fn from_failure(failure: &Failure) -> Self {
         match failure {
             Failure::Denied(..)
+            | Failure::NetworkPolicy(_)
             | Failure::PolicyChanged(_)
             | Failure::Loop(_)
             | Failure::PodBinding(

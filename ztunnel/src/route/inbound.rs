@@ -43,13 +43,20 @@ pub enum InboundRouteError {
     /// A Linkerd transport header names a service, which only a waypoint or a gateway accepts.
     #[error("the Linkerd transport header names {0:?}, but this workload is not a gateway")]
     NotAGateway(String),
+    #[error("the UDP of {0} is not captured")]
+    UdpNotCaptured(SocketAddr),
+    #[error("a UDP flow of another identity has the source {0}")]
+    UdpPortTaken(SocketAddr),
 }
 
 impl InboundRouteError {
     /// The status of the CONNECT response.
     pub fn status(&self) -> StatusCode {
         match self {
-            Self::WrongDestination { .. } | Self::NotAGateway(_) => StatusCode::BAD_REQUEST,
+            Self::WrongDestination { .. } | Self::NotAGateway(_) | Self::UdpNotCaptured(_) => {
+                StatusCode::BAD_REQUEST
+            }
+            Self::UdpPortTaken(_) => StatusCode::CONFLICT,
             Self::NotExposed(_) => StatusCode::NOT_FOUND,
             Self::ClosedPort(_) => StatusCode::FORBIDDEN,
             Self::UnknownHost(_) | Self::NoPort { .. } | Self::Loop(_) | Self::NoVip(_) => {

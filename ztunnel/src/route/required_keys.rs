@@ -68,7 +68,7 @@ impl RequiredKeys {
         self.add(key.to_string(), present);
     }
 
-    fn add_address(&mut self, store: &Store, network: &str, ip: IpAddr) {
+    pub(crate) fn add_address(&mut self, store: &Store, network: &str, ip: IpAddr) {
         let present = store.find(network, ip, None).is_some();
         self.add(format!("{network}/{ip}"), present);
     }

@@ -63,6 +63,7 @@ macro_rules! access_line {
                 dst.cluster = non_empty(&to.standard.cluster),
                 direction = ends.labels.reporter.direction(),
                 transport = ends.labels.security.transport(),
+                protocol = ends.labels.other_protocol(),
                 $($name = $value,)*
             },
             $message
@@ -122,6 +123,7 @@ pub(super) fn log_failed(fields: &LogFields<'_>, failure: &Failure) {
             src.identity = fields.source_identity(),
             dst.addr = %fields.destination,
             direction = fields.labels.reporter.direction(),
+            protocol = fields.labels.other_protocol(),
             error = error.as_str(),
         },
         "connection failed"
@@ -151,6 +153,7 @@ fn log_denied(fields: &LogFields<'_>, failure: &Failure) {
             dst.workload = to.log_name(),
             dst.namespace = non_empty(&to.standard.namespace),
             direction = fields.labels.reporter.direction(),
+            protocol = fields.labels.other_protocol(),
             error = error.as_str(),
         },
         "connection denied"

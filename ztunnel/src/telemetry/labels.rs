@@ -5,6 +5,7 @@ use std::sync::Arc;
 
 use hbone::wire::Baggage;
 use mesh::{Workload, WorkloadName};
+use network_policy::Protocol;
 use proxy_core::telemetry::{ServiceName, WorkloadLabels, or_unknown, standard_labels};
 use spiffe::SpiffeId;
 
@@ -126,9 +127,16 @@ pub(crate) struct ConnectionLabels {
     pub destination: PeerLabels,
     pub service: Option<ServiceName>,
     pub security: Security,
+    /// A UDP flow counts as a connection.
+    pub protocol: Protocol,
 }
 
 impl ConnectionLabels {
+    /// `None` for TCP, which Istio's logs do not name.
+    pub(super) fn other_protocol(&self) -> Option<&'static str> {
+        (self.protocol == Protocol::Udp).then_some("udp")
+    }
+
     /// The source identity, if it is authenticated.
     pub(crate) fn source_identity(&self) -> Option<&SpiffeId> {
         self.authenticated_identity(&self.source)
@@ -165,7 +173,7 @@ impl ConnectionLabels {
         let (reporter, service) = (self.reporter.as_str(), self.service.as_ref());
         let standard = standard_labels(reporter, &source.standard, service, &destination.standard);
         let mut labels = standard.chain([
-            ("request_protocol", "tcp"),
+            ("request_protocol", self.other_protocol().unwrap_or("tcp")),
             ("response_flags", flag.as_str()),
             ("connection_security_policy", self.security.as_str()),
             ("source_region", or_unknown(&source.region)),

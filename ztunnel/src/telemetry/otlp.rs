@@ -223,6 +223,7 @@ mod tests {
             ..PeerLabels::default()
         };
         ConnectionLabels {
+            protocol: network_policy::Protocol::Tcp,
             reporter: Reporter::Source,
             source: peer("web"),
             destination: peer("cart"),

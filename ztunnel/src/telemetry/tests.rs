@@ -29,6 +29,7 @@ fn peer(name: &str) -> PeerLabels {
 fn connection_info(reporter: Reporter) -> ConnectionInfo {
     ConnectionInfo {
         labels: ConnectionLabels {
+            protocol: network_policy::Protocol::Tcp,
             reporter,
             source: peer("web"),
             destination: peer("cart"),

@@ -54,6 +54,12 @@ pub(crate) fn evaluate(
         value: explanation,
         mut json,
     } = explain::best_response(responses, |response| response.source.local)?;
+    if explanation.protocol.as_deref() != explain::without_protocol(destination).1 {
+        return Err(Error {
+            target: "explain".to_owned(),
+            cause: "this version of ztunnel cannot explain UDP".to_owned(),
+        });
+    }
     check_no_ingress_gateway(&explanation, ztunnels)?;
     check_no_sidecar(&explanation.source, || ztunnels.query_any(CONFIG_DUMP))?;
 

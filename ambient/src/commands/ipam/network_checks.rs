@@ -45,6 +45,9 @@ pub(super) fn policies(inventory: &Inventory) -> Problems {
                 .iter()
                 .any(|prefix| pod.metadata.name.starts_with(prefix))
     });
+    let mut reports = inventory.agents.values().flatten().peekable();
+    let is_enforced = has_engine
+        || (reports.peek().is_some() && reports.all(|health| health.network_policy.is_some()));
     let system_namespace = inventory
         .components
         .first()
@@ -53,7 +56,7 @@ pub(super) fn policies(inventory: &Inventory) -> Problems {
     let mut problems = Vec::new();
     for policy in &inventory.network_policies {
         let (kind, metadata) = (&policy.kind, &policy.metadata);
-        if has_engine && kind == "NetworkPolicy" {
+        if is_enforced && kind == "NetworkPolicy" {
             continue;
         }
         let name = object_name(kind, &metadata.namespace, &metadata.name);
@@ -61,10 +64,10 @@ pub(super) fn policies(inventory: &Inventory) -> Problems {
             Some(&metadata.namespace) == system_namespace && metadata.name.starts_with("istiod");
         let (level, fix) = match is_own {
             true => (Warning, "every pod can read the control plane's metrics"),
-            false => (
-                Failure,
-                "use an AuthorizationPolicy, or run a NetworkPolicy engine",
-            ),
+            false if kind == "NetworkPolicy" => {
+                (Failure, "set the chart's ipam.k8sNetworkPolicy.enabled")
+            }
+            false => (Failure, "use a NetworkPolicy or an AuthorizationPolicy"),
         };
         problems.push((
             level,

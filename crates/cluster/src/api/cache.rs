@@ -44,6 +44,8 @@ struct KindCache {
     /// Incremented at the start of each list.
     generation: u32,
     synced: bool,
+    /// The initial sync does not wait for it.
+    is_advisory: bool,
 }
 
 #[derive(Debug)]
@@ -57,8 +59,16 @@ struct CachedObject {
 }
 
 impl ObjectCache {
-    pub(crate) fn new(kinds: impl IntoIterator<Item = Kind>) -> Self {
-        let kinds = kinds.into_iter().map(|kind| (kind, KindCache::default()));
+    pub(crate) fn new(specs: &[super::WatchSpec]) -> Self {
+        let kinds = specs.iter().map(|spec| {
+            (
+                spec.kind,
+                KindCache {
+                    is_advisory: spec.is_advisory(),
+                    ..KindCache::default()
+                },
+            )
+        });
         Self {
             kinds: kinds.collect(),
             ..Self::default()
@@ -164,8 +174,8 @@ impl ObjectCache {
     /// Whether there may be something to commit.
     pub(crate) fn has_pending(&self) -> bool {
         let all_synced = || {
-            let mut kinds = self.kinds.iter();
-            kinds.all(|(kind, kind_cache)| kind_cache.synced || kind.is_advisory())
+            let mut kinds = self.kinds.values();
+            kinds.all(|kind_cache| kind_cache.synced || kind_cache.is_advisory)
         };
         (self.published_problems.is_none() || self.problems_dirty || !self.pending.is_empty())
             && all_synced()

@@ -8,6 +8,7 @@ use kinds::{Kind, ObjectKey};
 pub struct WatchSpec<K = Kind> {
     pub(super) kind: K,
     pub(super) filter: Filter,
+    is_required: bool,
 }
 
 /// A resource of the API server, which need not be one of the mesh's kinds.
@@ -63,6 +64,7 @@ impl<K> WatchSpec<K> {
         Self {
             kind,
             filter: Filter::default(),
+            is_required: false,
         }
     }
 
@@ -93,6 +95,16 @@ impl<K> WatchSpec<K> {
 }
 
 impl WatchSpec {
+    /// Makes the initial sync wait for the kind, even if it is one of [`Kind::ADVISORY`].
+    pub fn required(mut self) -> Self {
+        self.is_required = true;
+        self
+    }
+
+    pub(super) fn is_advisory(&self) -> bool {
+        self.kind.is_advisory() && !self.is_required
+    }
+
     /// The watched kind.
     pub fn kind(&self) -> Kind {
         self.kind
@@ -170,6 +182,7 @@ mod tests {
                 &Kind::GRPCRoute,
                 &Kind::TLSRoute,
                 &Kind::TCPRoute,
+                &Kind::UDPRoute,
                 &Kind::BackendTLSPolicy,
                 &Kind::PeerAuthentication,
                 &Kind::AuthorizationPolicy,

@@ -107,14 +107,14 @@ impl Subscriber for KindWatcher {
     async fn on_failure(&mut self, error: RequestError, since: Instant) -> Retry {
         // An older installation's role may lack this kind, and must still start.
         let is_optional = error.code() == Some(403)
-            && self.spec.kind == Kind::TrafficExtension
+            && matches!(self.spec.kind, Kind::TrafficExtension | Kind::UDPRoute)
             && has_earlier_role(&self.client).await;
         if is_optional && !self.synced {
             self.send_empty_list().await;
         }
 
         if since.elapsed() > FAILURE_GRACE_PERIOD {
-            let problem = if self.spec.kind.is_advisory() {
+            let problem = if self.spec.is_advisory() {
                 (
                     Severity::Warning,
                     format!("can't be watched, so it is not checked: {error}"),
@@ -182,7 +182,7 @@ impl KindWatcher {
             self.send_empty_list().await;
         }
         let reason = "the CRD is not installed".to_owned();
-        let (problem, interval) = match self.spec.kind.is_advisory() {
+        let (problem, interval) = match self.spec.is_advisory() {
             true => (None, ADVISORY_CRD_POLL_INTERVAL),
             false => (Some((Severity::Info, reason)), CRD_POLL_INTERVAL),
         };

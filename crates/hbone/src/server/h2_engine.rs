@@ -25,7 +25,9 @@ use tokio_rustls::TlsAcceptor;
 use tokio_rustls::rustls::ServerConfig;
 use tokio_rustls::server::TlsStream;
 
-use super::{Handler, Incoming, Peer, ResponseHandle, Server, drain_signal, log_panic};
+use super::{
+    Handler, Incoming, Peer, ResponseHandle, Server, drain_signal, log_panic, parse_request,
+};
 use crate::client::TLS_BUFFER_LIMIT;
 use crate::config::{self, Config};
 use crate::error::{ServeError, TunnelError, TunnelFault};
@@ -33,7 +35,7 @@ use crate::h2_stream::{RecvHalf, RecvStatus};
 use crate::io::TunnelIo;
 use crate::keepalive::H2Keepalive;
 use crate::signals::TunnelSignals;
-use crate::wire::{self, ConnectRequest};
+use crate::wire;
 
 /// How long to wait for the final GOAWAY to be written after a revocation.
 const GOAWAY_TIMEOUT: Duration = Duration::from_secs(1);
@@ -173,6 +175,7 @@ fn builder(config: &Config) -> h2::server::Builder {
     builder
         .initial_window_size(config.stream_window)
         .initial_connection_window_size(config.connection_window_for(config.max_streams))
+        .enable_connect_protocol()
         .max_frame_size(config.max_frame)
         .max_header_list_size(config::MAX_REQUEST_HEADER_LIST)
         .max_concurrent_streams(config.max_streams)
@@ -261,7 +264,7 @@ async fn serve_stream<H: Handler>(
     signals: TunnelSignals,
     handler: Arc<H>,
 ) {
-    let connect = ConnectRequest::from_http(&request);
+    let connect = parse_request::<H, _>(&request);
     let early: EarlyData = Arc::new(Mutex::new(Some(RecvHalf::new(request.into_body()))));
     let mut responder = Responder {
         respond,

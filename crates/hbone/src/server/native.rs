@@ -11,13 +11,13 @@ use identity::{BoxFuture, tls};
 use tokio::net::TcpStream;
 use tokio::task::JoinSet;
 
-use super::{Handler, Incoming, Peer, ResponseHandle, log_panic};
+use super::{Handler, Incoming, Peer, ResponseHandle, log_panic, parse_request};
 use crate::engine::driver::{Driver, DriverEvent};
 use crate::engine::stream::NativeStream;
 use crate::error::ServeError;
 use crate::handover::Registration;
 use crate::role::Role;
-use crate::wire::{self, ConnectRequest};
+use crate::wire;
 
 pub(super) fn handshake_error(error: io::Error) -> ServeError {
     match error.get_ref().and_then(|inner| inner.downcast_ref()) {
@@ -50,7 +50,7 @@ pub(super) async fn serve<H: Handler>(
         match next.await {
             DriverEvent::Stream(slot, request) => {
                 let mut stream = NativeStream::new(handle.clone(), slot, Role::Server);
-                match ConnectRequest::from_http(&request) {
+                match parse_request::<H, _>(&request) {
                     Ok(request) => {
                         let incoming = Incoming {
                             peer: peer.identity.clone(),

@@ -225,6 +225,8 @@ fn request() -> impl Strategy<Value = ConnectRequest> {
                 endpoint,
             )| {
                 ConnectRequest {
+                    payload: Payload::Tcp,
+                    caller_address: None,
                     enforced,
                     gateway: GatewayRequest {
                         source,

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! HTTPRoute, GRPCRoute, TCPRoute and TLSRoute of the Gateway API, and ReferenceGrant.
+//! HTTPRoute, GRPCRoute, TCPRoute, TLSRoute and UDPRoute of the Gateway API, and ReferenceGrant.
 //!
 //! Matches, filters and rules keep unknown fields, because these can change their meaning. Integer types are wider than
 //! the API allows, so that an out-of-range number invalidates one value and not the whole object.
@@ -32,6 +32,7 @@ route!(HTTPRoute, HTTPRouteSpec);
 route!(GRPCRoute, GRPCRouteSpec);
 route!(TCPRoute, L4RouteSpec);
 route!(TLSRoute, L4RouteSpec);
+route!(UDPRoute, L4RouteSpec);
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -55,7 +56,7 @@ pub struct GRPCRouteSpec {
     pub rules: Vec<GRPCRouteRule>,
 }
 
-/// The spec of a TCPRoute or TLSRoute.
+/// The spec of a TCPRoute, TLSRoute or UDPRoute.
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct L4RouteSpec {

@@ -8,7 +8,7 @@ use crate::object::Kind;
 use crate::tree::{IgnoredField, Node, Step, Value, field_path};
 
 /// The ignored keys that are configuration errors: those at the top level, in the metadata, and in the spec of Istio's,
-/// Linkerd's, Cilium's and Culvert's kinds, in routes and ReferenceGrants, and in a Gateway's listeners and TLS settings.
+/// Linkerd's, Cilium's and Culvert's kinds, in routes, NetworkPolicies and ReferenceGrants, and in a Gateway's listeners and TLS settings.
 /// The other specs have valid fields that are not read.
 pub(super) fn unknown_keys(kind: Kind, ignored: Vec<IgnoredField>) -> impl Iterator<Item = Defect> {
     ignored
@@ -23,10 +23,10 @@ pub(super) fn unknown_keys(kind: Kind, ignored: Vec<IgnoredField>) -> impl Itera
                 "spec" if matches!(kind, Kind::Gateway | Kind::ListenerSet) => {
                     path.len() == 2 || matches!(&path[1], Step::Field(part) if ["listeners", "tls", "allowedListeners"].contains(&part.as_str()))
                 }
-                "spec" if matches!(kind, Kind::HTTPRoute | Kind::GRPCRoute | Kind::TLSRoute | Kind::TCPRoute) => {
+                "spec" if matches!(kind, Kind::HTTPRoute | Kind::GRPCRoute | Kind::TLSRoute | Kind::TCPRoute | Kind::UDPRoute) => {
                     key != "useDefaultGateways"
                 }
-                "spec" if matches!(kind, Kind::GatewayPolicy | Kind::ReferenceGrant) => true,
+                "spec" if matches!(kind, Kind::GatewayPolicy | Kind::NetworkPolicy | Kind::ReferenceGrant) => true,
                 "spec" => kind.is_linkerd() || Kind::CILIUM.contains(&kind),
                 "metadata" => path.len() == 2,
                 _ => path.len() == 1,

@@ -59,7 +59,6 @@ const IGNORED_KINDS: &[(&str, &[&str])] = &[
     ),
     ("coordination.k8s.io", &["Lease"]),
     ("events.k8s.io", &["Event"]),
-    ("gateway.networking.k8s.io", &["UDPRoute"]),
     (
         "rbac.authorization.k8s.io",
         &["ClusterRole", "ClusterRoleBinding", "Role", "RoleBinding"],

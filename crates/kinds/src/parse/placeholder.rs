@@ -36,6 +36,7 @@ impl SecurityImpact {
         // The parser does not know whether Linkerd support is enabled, so Linkerd's kinds never block other objects.
         let unidentified = match kind {
             _ if kind.group() == POLICY_GROUP || has_security_settings => Self::None,
+            Kind::NetworkPolicy => Self::None,
             _ if kind.restricts_access() => Self::Unknown,
             _ => return Self::None,
         };

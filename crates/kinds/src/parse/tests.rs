@@ -160,7 +160,6 @@ fn json_errors_also_name_the_line() {
 #[test]
 fn ignored_kinds_produce_no_finding() {
     for (version, kind) in [
-        ("gateway.networking.k8s.io/v1", "UDPRoute"),
         ("apps/v1", "DaemonSet"),
         ("storage.k8s.io/v1", "StorageClass"),
         ("v1", "Secret"),

@@ -74,6 +74,8 @@ pub enum UpstreamTransport {
         expected: Arc<[SpiffeId]>,
         /// The client's identity, if the endpoint's policies need it. The stream is then not shared with other clients.
         caller: Option<SpiffeId>,
+        /// The client's address, if the mesh enforces NetworkPolicies. The same holds for the stream.
+        caller_address: Option<IpAddr>,
         /// The endpoint's request rules, if every request on the stream is checked against them.
         enforced: Option<RulesDigest>,
     },
@@ -419,6 +421,7 @@ pub(super) fn direct_transport(
         TunnelProtocol::Hbone => UpstreamTransport::Tunnel {
             expected: balance::server_identities(workload, service),
             caller: None,
+            caller_address: None,
             enforced: None,
         },
     }

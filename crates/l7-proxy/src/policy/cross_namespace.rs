@@ -119,6 +119,8 @@ impl CrossNamespaceBackend {
             server_name: connection.server_name.clone(),
             routed: OnceLock::new(),
             endpoint: OnceLock::new(),
+            flow: OnceLock::new(),
+            protocol: network_policy::Protocol::Tcp,
         };
         let caller = config.is_none().then(|| Caller {
             identity: connection.identity.clone(),

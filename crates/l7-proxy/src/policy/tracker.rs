@@ -107,6 +107,8 @@ mod tests {
     fn closes_only_denied_connections_and_untracks_dropped_ones() {
         let tracker = Arc::<ConnectionTracker>::default();
         let attrs = |port| ConnectionAttrs {
+            flow: Default::default(),
+            protocol: network_policy::Protocol::Tcp,
             source_ip: [10, 0, 0, 1].into(),
             identity: Some("spiffe://cluster.local/ns/a/sa/b".parse().unwrap()),
             destination: ([10, 0, 0, 2], port).into(),

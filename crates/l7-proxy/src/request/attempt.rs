@@ -518,6 +518,7 @@ impl Forwarder<'_> {
             ),
         };
         let xds = self.proxy.state.read();
+        crate::policy::network::authorize(&xds, local, caller, chosen)?;
 
         let port = chosen.address.port();
         if let UpstreamTransport::Tunnel { enforced, .. } = &mut chosen.transport

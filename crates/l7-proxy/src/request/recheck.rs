@@ -10,10 +10,10 @@ use l7_rules::route;
 use super::uri::NormalizedUri;
 use crate::downstream::DownstreamConnection;
 use crate::failure::Failure;
-use crate::policy::EffectivePolicies;
 use crate::policy::cross_namespace::CrossNamespaceBackend;
 use crate::policy::inbound::{self, InboundCaller};
 use crate::policy::request_rules::{Credentials, EndpointRules};
+use crate::policy::{EffectivePolicies, network};
 use crate::state::XdsState;
 
 /// An upgrade request as it was authorized. A recheck does not verify the JWT or call ext_authz again.
@@ -35,6 +35,25 @@ pub(super) struct SentRequest {
 }
 
 impl SentRequest {
+    /// `None` also for an endpoint that has only a host name.
+    fn flow(&self, downstream: &DownstreamConnection) -> Option<network_policy::Flow> {
+        let (xds, local) = (downstream.proxy.state.read(), &downstream.proxy.local);
+        let workload = xds
+            .mesh
+            .workload(&self.endpoint.workload)
+            .filter(|workload| workload.network == local.network)?;
+        let ip = workload
+            .addresses
+            .iter()
+            .min_by_key(|ip| ip.is_ipv4() != local.address.is_ipv4())?;
+        network::flow(
+            &xds,
+            local,
+            downstream.tracked.attrs().into(),
+            (*ip, self.endpoint.port).into(),
+        )
+    }
+
     fn check(&self, xds: &XdsState, caller: InboundCaller<'_>) -> Result<(), Failure> {
         let Self { endpoint, head, .. } = self;
         caller.check(xds, endpoint, Some(head))?;
@@ -84,9 +103,14 @@ pub(super) async fn wait_for_denial(
 ) -> Arc<str> {
     let state = &downstream.proxy.state;
     let mut changes = state.subscribe();
+    let flow = handshakes
+        .iter()
+        .find_map(|handshake| handshake.sent.as_ref()?.flow(downstream));
     loop {
         let denial = |handshake: &UpgradeHandshake| handshake.denial(&state.read(), downstream);
-        if let Some(reason) = handshakes.iter().find_map(denial) {
+        let network_denial =
+            || network::recheck(&state.read(), &downstream.proxy.local, flow.as_ref()?);
+        if let Some(reason) = handshakes.iter().find_map(denial).or_else(network_denial) {
             return reason;
         }
         // Cannot fail: the sender is part of the state, which the connection keeps alive.

@@ -125,6 +125,7 @@ impl TcpRecord {
                 dst.identity = destination.principal.as_ref().map(SpiffeId::as_str),
                 dst.cluster = destination_cluster,
                 direction = self.recorder.reporter.direction(),
+                protocol = self.key.other_protocol(),
                 bytes_recv = received,
                 bytes_sent = sent,
                 duration = format!("{}ms", self.opened_at.elapsed().as_millis()),

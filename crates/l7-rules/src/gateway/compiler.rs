@@ -125,6 +125,7 @@ impl Resource {
                 Some(WireRoute::Http(route)) => route.created,
                 Some(WireRoute::Tls(route)) => route.created,
                 Some(WireRoute::Tcp(route)) => route.created,
+                Some(WireRoute::Udp(route)) => route.created,
                 None => 0,
             },
             wire: Some(Arc::new(wire)),
@@ -162,7 +163,7 @@ impl SharedRules {
     fn compile(wire: &Arc<GatewayRoute>, budget: &mut Budget) -> Self {
         let namespace = match &wire.route {
             Some(WireRoute::Http(route)) => route.namespace.as_str(),
-            Some(WireRoute::Tls(_) | WireRoute::Tcp(_)) | None => "",
+            Some(WireRoute::Tls(_) | WireRoute::Tcp(_) | WireRoute::Udp(_)) | None => "",
         };
         let (body, usage) = budget.record(namespace, || Body::compile(wire));
         Self {

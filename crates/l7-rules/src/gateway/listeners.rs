@@ -29,6 +29,7 @@ pub struct Listeners {
     common_policies: Policies,
     has_policies: bool,
     ports: BTreeMap<u16, ListenerPort>,
+    udp_ports: BTreeMap<u16, ListenerPort>,
     problems: Vec<String>,
 }
 
@@ -99,7 +100,11 @@ impl Listeners {
 
     fn add(&mut self, listener: Listener) -> Result<(), String> {
         let target_port = listener.target_port;
-        let port = self.ports.entry(target_port).or_insert(ListenerPort {
+        let ports = match listener.kind {
+            Kind::Udp => &mut self.udp_ports,
+            _ => &mut self.ports,
+        };
+        let port = ports.entry(target_port).or_insert(ListenerPort {
             target_port,
             listeners: Vec::new(),
             by_hostname: HashMap::default(),
@@ -114,7 +119,7 @@ impl Listeners {
             ));
         }
         let key = match listener.kind {
-            Kind::Tcp => "".into(),
+            Kind::Tcp | Kind::Udp => "".into(),
             _ => hostname::key(&listener.hostname),
         };
         let listener = Arc::new(listener);
@@ -126,12 +131,30 @@ impl Listeners {
         Ok(())
     }
 
+    /// The TCP ports.
     pub fn ports(&self) -> impl Iterator<Item = &ListenerPort> {
         self.ports.values()
     }
 
     pub fn port(&self, target_port: u16) -> Option<&ListenerPort> {
         self.ports.get(&target_port)
+    }
+
+    /// One for each UDP port.
+    pub fn udp_listeners(&self) -> impl Iterator<Item = &Arc<Listener>> {
+        self.udp_ports.values().filter_map(|port| port.select(None))
+    }
+
+    pub fn udp_listener(&self, target_port: u16) -> Option<&Arc<Listener>> {
+        self.udp_ports.get(&target_port)?.select(None)
+    }
+
+    /// The port that has a listener's number and transport protocol now.
+    pub(super) fn port_of(&self, listener: &Listener) -> Option<&ListenerPort> {
+        match listener.kind {
+            Kind::Udp => self.udp_ports.get(&listener.target_port),
+            _ => self.port(listener.target_port),
+        }
     }
 
     /// Whether a policy applies to the gateway or to any listener.
@@ -154,6 +177,12 @@ impl Listeners {
             .port(target_port)
             .and_then(|port| port.select(server_name));
         listener.map_or(&self.common_policies, |listener| &listener.policies)
+    }
+
+    /// The policies of the listener that a UDP flow belongs to.
+    pub fn flow_policies(&self, target_port: u16) -> &Policies {
+        self.udp_listener(target_port)
+            .map_or(&self.common_policies, |listener| &listener.policies)
     }
 
     /// Why listeners were left out.
@@ -199,7 +228,7 @@ impl Listener {
         let dialect = Dialect::try_from(wire.dialect);
         let tls = match kind {
             Kind::Https | Kind::TlsTerminate => Some(wire.tls.clone().ok_or("tls is missing")?),
-            Kind::Http | Kind::TlsPassthrough | Kind::Tcp => None,
+            Kind::Http | Kind::TlsPassthrough | Kind::Tcp | Kind::Udp => None,
         };
         Ok(Self {
             name: wire.name.as_str().into(),
@@ -220,7 +249,7 @@ impl Listener {
     }
 
     fn expects_tls(&self) -> bool {
-        !matches!(self.kind, Kind::Http | Kind::Tcp)
+        !matches!(self.kind, Kind::Http | Kind::Tcp | Kind::Udp)
     }
 
     /// Whether it serves HTTP requests, not opaque connections.

@@ -41,7 +41,7 @@ pub struct Attachment {
 #[derive(Debug, Clone)]
 pub(super) enum Body {
     Http(Arc<SingleRoute>),
-    /// A TLS or TCP route.
+    /// A TLS, TCP or UDP route.
     Opaque(Arc<OpaqueRoute>),
     /// The resource was generated for a newer proxy.
     Unsupported,
@@ -148,6 +148,9 @@ impl Body {
             Some(WireRoute::Tcp(tcp)) => {
                 opaque(tcp.created, &tcp.namespace, &tcp.name, &tcp.backends)
             }
+            Some(WireRoute::Udp(udp)) => {
+                opaque(udp.created, &udp.namespace, &udp.name, &udp.backends)
+            }
             None => Self::Unsupported,
         }
     }
@@ -155,7 +158,7 @@ impl Body {
 
 impl Route {
     pub(super) fn new(wire: &GatewayRoute, body: Body) -> Self {
-        let has_hostnames = !matches!(wire.route, Some(WireRoute::Tcp(_)));
+        let has_hostnames = !matches!(wire.route, Some(WireRoute::Tcp(_) | WireRoute::Udp(_)));
         let attachments = wire.attachments.iter().map(|attachment| {
             let hostnames = attachment.hostnames.iter().filter(|_| has_hostnames);
             Attachment {
@@ -386,9 +389,7 @@ impl Routes {
             listener,
             server_name,
         } = handshake;
-        let port = listeners
-            .port(listener.target_port)
-            .ok_or(RouteError::NoRoute)?;
+        let port = listeners.port_of(listener).ok_or(RouteError::NoRoute)?;
         let name = hostname::normalize(server_name.unwrap_or_default());
         let route = hostname::matching_keys(&name).find_map(|key| {
             let hosts = self.hosts(port, listener, &name, key);
@@ -426,6 +427,18 @@ impl Routes {
                 &**self.by_listener.get(&*listener.name)?.get(key)?,
             ))
         })
+    }
+}
+
+impl Routes {
+    /// Whether the route of a UDP listener still has this backend.
+    pub fn leads_to(&self, listener: &Listener, backend: &crate::route::Destination) -> bool {
+        let host = self
+            .by_listener
+            .get(&*listener.name)
+            .and_then(|hosts| hosts.get(""));
+        host.and_then(|host| host.opaque.first())
+            .is_some_and(|route| route.table.has_backend(backend))
     }
 }
 

@@ -113,6 +113,11 @@ impl TcpTable {
         pick_backend(&self.0.backends, rng)
     }
 
+    pub(crate) fn has_backend(&self, backend: &Destination) -> bool {
+        let mut own = self.0.backends.iter().flatten();
+        own.any(|own| own.hostname == backend.hostname && own.port == backend.port)
+    }
+
     /// The namespace of the route.
     pub fn namespace(&self) -> &str {
         &self.0.namespace

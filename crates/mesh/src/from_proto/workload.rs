@@ -60,6 +60,15 @@ fn convert(wire: wire::Workload, uid: &Arc<str>) -> Result<Workload, FieldError>
                 .into_iter()
                 .map(|(name, list)| membership(&name, list))
                 .collect::<Result<_, _>>()?,
+            network_policy: wire
+                .network_policy
+                .map(|pod| super::network_policies::pod(&wire.namespace, *pod)),
+            udp_tunnel: wire.udp_tunnel,
+            udp_services: wire
+                .udp_services
+                .into_iter()
+                .map(|(name, list)| membership(&name, list))
+                .collect::<Result<_, _>>()?,
             namespace: wire.namespace.into(),
             hostname: wire.hostname.into(),
             network: wire.network.into(),

@@ -310,6 +310,30 @@ fn address_resolves_to_workload_before_service() {
 }
 
 #[test]
+fn the_endpoint_of_a_private_entry_owns_its_address_only_for_that_namespace() {
+    let mut store = Store::new(None);
+    store.upsert_service(cidr_service("shop", "rest.invalid", "0.0.0.0/0"));
+    store.upsert_service(Service {
+        visibility: Visibility::Namespace,
+        ..service("acme", "mine.example", "240.0.0.1")
+    });
+    let uid = "c/networking.istio.io/ServiceEntry/acme/mine/192.0.2.1";
+    let endpoint = endpoint_of(uid, "192.0.2.1", &["acme/mine.example"]);
+    store.upsert_workload(Workload {
+        protocol: TunnelProtocol::Hbone,
+        ..endpoint
+    });
+
+    let find = |client| store.find("", ip("192.0.2.1"), Some(client));
+    assert!(matches!(find("acme"), Some(AddressOwner::Workload(_))));
+    assert!(matches!(find("shop"), Some(AddressOwner::Service(_))));
+    assert_eq!(
+        store.visible_workload("", ip("192.0.2.1"), Some("shop")),
+        None
+    );
+}
+
+#[test]
 fn policies_apply_by_scope_and_by_reference() {
     let mut store = Store::new(None);
     for (namespace, name, scope) in [
@@ -598,6 +622,7 @@ fn equal_strings_and_identities_are_interned() {
 impl Store {
     pub(crate) fn remove_policy(&mut self, key: &str) -> Changes {
         self.apply_policies(PolicyBatch {
+            network_policies: Vec::new(),
             policies: Vec::new(),
             removed: vec![key.to_owned()],
         })

@@ -124,16 +124,22 @@ impl WorkloadIndex {
 
     /// The workload with this address. If there are several, prefers pods, then WorkloadEntries over ServiceEntry
     /// endpoints, then HBONE workloads.
-    pub(super) fn by_address(&self, network: &str, address: IpAddr) -> Option<&Arc<Workload>> {
+    pub(super) fn by_address(
+        &self,
+        network: &str,
+        address: IpAddr,
+        is_visible: impl Fn(&Workload) -> bool,
+    ) -> Option<&Arc<Workload>> {
         let candidates = self.by_address.get(network)?.get(address);
         if let [only] = candidates {
-            return Some(only);
+            return is_visible(only).then_some(only);
         }
-        candidates.iter().min_by_key(|workload| {
+        let visible = candidates.iter().filter(|workload| is_visible(workload));
+        visible.min_by_key(|workload| {
             (
                 !workload.uid.contains("//Pod/"),
                 workload.is_declared(),
-                workload.uid.contains("/ServiceEntry/"),
+                workload.is_entry_endpoint(),
                 workload.protocol != TunnelProtocol::Hbone,
             )
         })

@@ -81,6 +81,7 @@ const INGRESS_FEATURES: &[&str] = &[
     "TLSRoute",
     "TLSRouteModeMixed",
     "TLSRouteModeTerminate",
+    "UDPRoute",
 ];
 
 /// What the proxies of a Gateway do.

@@ -382,6 +382,9 @@ fn service(
                 "protocol": "TCP", "appProtocol": used.protocol,
             })
         }));
+        ports.extend(report.udp_ports.iter().map(|port| {
+            json!({"name": format!("udp-{port}"), "port": port, "targetPort": port, "protocol": "UDP"})
+        }));
     }
 
     let mut service = json!({

@@ -3,7 +3,6 @@
 
 pub mod ingress;
 pub(crate) mod namespace;
-pub(crate) mod network_policy;
 pub mod pod;
 pub(crate) mod service;
 pub(crate) mod slice;

@@ -151,6 +151,7 @@ fn parents_without_group(
         Object::GRPCRoute(route) => &route.spec.parent_refs,
         Object::TCPRoute(route) => &route.spec.parent_refs,
         Object::TLSRoute(route) => &route.spec.parent_refs,
+        Object::UDPRoute(route) => &route.spec.parent_refs,
         _ => &[],
     };
     parents

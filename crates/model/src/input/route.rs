@@ -68,7 +68,7 @@ pub(crate) enum Rules {
         hostnames: Vec<String>,
         backends: Vec<Backend>,
     },
-    /// The backends of a TCPRoute.
+    /// The backends of a TCPRoute or UDPRoute.
     Tcp(Vec<Backend>),
     /// The ordered rules of a VirtualService.
     VirtualService(VirtualServiceRules),

@@ -5,6 +5,7 @@ pub(crate) mod bypass;
 pub mod describe;
 pub(crate) mod linkerd_policy;
 pub(crate) mod network_gateway;
+pub(crate) mod network_policies;
 pub(crate) mod ports;
 pub(crate) mod service;
 pub(crate) mod workload;

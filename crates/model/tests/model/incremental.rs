@@ -613,6 +613,7 @@ fn deletion() -> impl Strategy<Value = Event> {
         Kind::GRPCRoute,
         Kind::TLSRoute,
         Kind::TCPRoute,
+        Kind::UDPRoute,
         Kind::VirtualService,
         Kind::DestinationRule,
         Kind::WasmPlugin,

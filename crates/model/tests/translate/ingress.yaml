@@ -30,7 +30,7 @@ spec:
   gatewayClassName: istio
   tls: {backend: {clientCertificateRef: {name: site, namespace: shop}}}
   listeners:
-  - {name: udp, port: 53, protocol: UDP}
+  - {name: sctp, port: 53, protocol: SCTP}
   - {name: admin, port: 15000, protocol: HTTP}
   - {name: http, port: 80, protocol: HTTP}
   - {name: tcp, port: 80, protocol: TCP}

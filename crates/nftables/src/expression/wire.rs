@@ -26,7 +26,7 @@ enum Value {
     /// In network byte order on the wire.
     Number(u32),
     Bytes(Vec<u8>),
-    Text(&'static str),
+    Text(String),
     Nested(Vec<Attribute>),
 }
 
@@ -122,10 +122,10 @@ pub(super) fn number(kind: u16, number: u32) -> Attribute {
     }
 }
 
-pub(super) fn text(kind: u16, text: &'static str) -> Attribute {
+pub(super) fn text(kind: u16, text: &str) -> Attribute {
     Attribute {
         kind,
-        value: Value::Text(text),
+        value: Value::Text(text.to_owned()),
     }
 }
 

@@ -35,8 +35,8 @@ const MESH_NAMESPACES: [&str; 2] = ["culvert", "shortcut"];
 /// Culvert's ztunnel with one setting changed.
 pub(super) struct Variant {
     pub(super) name: &'static str,
-    about: &'static str,
-    variable: (&'static str, &'static str),
+    pub(super) about: &'static str,
+    pub(super) variable: (&'static str, &'static str),
 }
 
 pub(super) const VARIANTS: [Variant; 2] = [
@@ -458,7 +458,7 @@ fn mesh_manifests_with(variables: &[(&str, &str)]) -> Result<String> {
     Ok(MESH.replace(&verbose, &lines))
 }
 
-fn pod_manifests(namespaces: &[&str]) -> String {
+pub(super) fn pod_manifests(namespaces: &[&str]) -> String {
     let mut text = String::new();
     for namespace in namespaces {
         let mut label = "";

@@ -191,6 +191,9 @@ const ISTIOD: Template = Template {
         {{- with $settings.network }}
         - {name: NETWORK, value: {{ quote . }}}
         {{- end }}
+        {{- if (.Values.networkPolicy).enforce }}
+        - {name: ENFORCE_NETWORK_POLICY, value: "true"}
+        {{- end }}
         {{- if $settings.ipam.cidrGroups }}
         - {name: CIDR_GROUPS_ENABLED, value: "true"}
         {{- end }}
@@ -430,6 +433,9 @@ const ZTUNNEL: Template = Template {
         (
             "        - {name: ISTIO_META_CLUSTER_ID, value: Kubernetes}",
             r#"        - {name: ISTIO_META_CLUSTER_ID, value: {{ $settings.clusterId | default "Kubernetes" | quote }}}
+        {{- if (.Values.udp).enabled }}
+        - {name: ENABLE_UDP, value: "true"}
+        {{- end }}
         {{- with $settings.remoteTrustDomains }}
         - {name: REMOTE_TRUST_DOMAINS, value: {{ quote . }}}
         {{- end }}

@@ -12,6 +12,7 @@ use tokio::io::{
 use tokio::net::TcpStream;
 
 use crate::host::stdin_watch::stdin_closed;
+use crate::workloads::traffic::datagrams::{self, DatagramArgs};
 use crate::workloads::traffic::payload::{Payload, Receipt};
 use crate::workloads::traffic::requests::RequestsArgs;
 use crate::workloads::traffic::{Outcome, Report, chain, http, load, requests, source_port, tls};
@@ -96,12 +97,14 @@ pub(crate) enum ClientCommand {
         #[arg(value_parser = parse_endpoint)]
         target: SocketAddr,
     },
+    /// Send datagrams to a `udp-echo` server and verify the echoes
+    Datagrams(DatagramArgs),
     /// Generate mixed traffic until stdin closes; prints one JSON line per event
     Load(load::TrafficLoadArgs),
 }
 
 /// Parses `address:port`, or resolves `name:port` with the C library's resolver as an application would.
-fn parse_endpoint(text: &str) -> Result<SocketAddr, String> {
+pub(super) fn parse_endpoint(text: &str) -> Result<SocketAddr, String> {
     if let Ok(address) = text.parse() {
         return Ok(address);
     }
@@ -170,6 +173,7 @@ pub(crate) async fn run_client(command: &ClientCommand) -> Report {
         } => parallel(*target, *connections).await,
         ClientCommand::Drip { target, writes } => drip(*target, *writes).await,
         ClientCommand::Hold { target } => hold(*target).await,
+        ClientCommand::Datagrams(args) => datagrams::run(args).await,
         ClientCommand::Load(args) => load::generate(args).await,
     };
     report.milliseconds = u64::try_from(started.elapsed().as_millis()).unwrap_or(u64::MAX);

@@ -15,14 +15,14 @@ use std::time::Duration;
 use anyhow::{Context as _, Result};
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _, BufReader};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpStream, UdpSocket};
 use tokio::signal::unix::{SignalKind, signal};
 use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
 use crate::workloads::traffic::payload::Receipt;
-use crate::workloads::traffic::{admission, http, proxy_protocol, tls, web};
+use crate::workloads::traffic::{admission, datagrams, http, proxy_protocol, tls, web};
 
 /// The protocol served on a port.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -47,10 +47,12 @@ pub(crate) enum ServerKind {
     Web,
     /// Sends an ID, half-closes and keeps reading. The receipt is fetched over HTTP.
     FinishFirst,
+    /// Echoes datagrams: see [`datagrams`].
+    UdpEcho,
 }
 
 impl ServerKind {
-    pub(crate) const ALL: [(Self, &'static str, u16); 9] = [
+    pub(crate) const ALL: [(Self, &'static str, u16); 10] = [
         (Self::Http, "http", 8080),
         (Self::Web, "web", 8090),
         (Self::Https, "https", 8443),
@@ -59,6 +61,7 @@ impl ServerKind {
         (Self::Greet, "greet", 9001),
         (Self::Sink, "sink", 9002),
         (Self::FinishFirst, "finish-first", 9003),
+        (Self::UdpEcho, "udp-echo", 9004),
         (Self::Proxied, "proxied", 15088),
     ];
     /// The protocols that a pod serves by default.
@@ -151,6 +154,14 @@ pub(crate) async fn serve(
         tasks: TaskTracker::new(),
     });
     for service in services {
+        if service.kind == ServerKind::UdpEcho {
+            let socket = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, service.port))
+                .await
+                .with_context(|| format!("cannot bind UDP port {}", service.port))?;
+            let state = state.clone();
+            tokio::task::spawn_local(async move { datagrams::serve(socket, &state.name).await });
+            continue;
+        }
         let listener = listen(service.port)
             .await
             .with_context(|| format!("cannot listen on port {}", service.port))?;
@@ -250,6 +261,7 @@ fn handle_connection<'a>(
             ServerKind::Greet => greet(stream, state).await,
             ServerKind::Sink => sink(stream).await,
             ServerKind::FinishFirst => finish_first(stream, state).await,
+            ServerKind::UdpEcho => Err(io::ErrorKind::Unsupported.into()),
         }
     })
 }

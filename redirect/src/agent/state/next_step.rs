@@ -10,7 +10,7 @@ use super::pod::{Pod, Redirection};
 use super::release::{PodRelease, ReleaseStage};
 use super::step::{DesiredState, RuleOrigin, Step};
 use crate::agent::checkpoint::Sandbox;
-use crate::rules::plan::{CaptureScope, Dns, PodOptions};
+use crate::rules::plan::{CaptureScope, Dns, PodOptions, Udp};
 
 impl AgentState {
     /// Returns the next pending step, if any.
@@ -30,7 +30,10 @@ impl AgentState {
             self.pods
                 .values()
                 .filter(|pod| is_ready(&pod.uid))
-                .find_map(|pod| self.annotation_step(pod))
+                .find_map(|pod| {
+                    self.annotation_step(pod)
+                        .or_else(|| self.udp_annotation_step(pod))
+                })
         })
     }
 
@@ -118,6 +121,14 @@ impl AgentState {
                 if options.dns == Dns::Captured && self.should_check_dns_listener(&sandbox, now) {
                     return Some(Step::CheckDnsListener { sandbox });
                 }
+                let netns = sandbox.netns_id();
+                if options.udp == Udp::Captured
+                    && self
+                        .udp
+                        .needs_check(&sandbox.uid, netns, self.acked_by(&sandbox.uid, netns))
+                {
+                    return Some(Step::CheckUdpListeners { sandbox });
+                }
                 let options = self.effective_options(&sandbox, options);
                 let needed = !is_applied(&options, CaptureScope::Everything);
                 needed.then_some(Step::Capture { sandbox, options })
@@ -150,6 +161,22 @@ impl AgentState {
         let current = self.annotated.get(&pod.uid).copied().flatten();
         let value = self.desired_annotation(pod, current);
         (value != current).then(|| Step::Annotate {
+            uid: pod.uid.clone(),
+            namespace: pod.namespace.clone(),
+            name: pod.name.clone(),
+            value,
+        })
+    }
+
+    fn udp_annotation_step(&self, pod: &Pod) -> Option<Step> {
+        let current = self.udp.annotation(&pod.uid);
+        let value = match self.rules.get(&pod.uid) {
+            Some(rules) if rules.scope == CaptureScope::Everything => rules.options.udp,
+            // An earlier agent's rules may be in place.
+            None if self.annotated.get(&pod.uid).copied().flatten().is_some() => current,
+            _ => Udp::Untouched,
+        };
+        (value != current).then(|| Step::AnnotateUdp {
             uid: pod.uid.clone(),
             namespace: pod.namespace.clone(),
             name: pod.name.clone(),

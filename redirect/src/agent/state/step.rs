@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::pod::Redirection;
 use crate::agent::checkpoint::Sandbox;
 use crate::agent::enroll::ExclusionReason;
-use crate::rules::plan::{CaptureScope, PodOptions};
+use crate::rules::plan::{CaptureScope, PodOptions, Udp};
 
 /// How a pod's traffic should be treated.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -29,6 +29,9 @@ pub(crate) enum Step {
     CheckDnsListener {
         sandbox: Arc<Sandbox>,
     },
+    CheckUdpListeners {
+        sandbox: Arc<Sandbox>,
+    },
     /// Capture fewer new connections. Open connections are unaffected.
     ReduceCapture {
         sandbox: Arc<Sandbox>,
@@ -43,6 +46,12 @@ pub(crate) enum Step {
         namespace: String,
         name: String,
         value: Option<Redirection>,
+    },
+    AnnotateUdp {
+        uid: String,
+        namespace: String,
+        name: String,
+        value: Udp,
     },
     RemoveSandbox {
         sandbox: Arc<Sandbox>,

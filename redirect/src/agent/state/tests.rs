@@ -96,6 +96,14 @@ fn reconcile_at(state: &mut AgentState, origin: RuleOrigin, now: Instant) -> Vec
                 state.dns_listener_checked(&sandbox, true, now);
                 done.push(format!("check DNS listener in {}", sandbox.uid));
             }
+            Step::CheckUdpListeners { sandbox } => {
+                state.udp_listeners_checked(&sandbox, Udp::Captured);
+                done.push(format!("check UDP listeners in {}", sandbox.uid));
+            }
+            Step::AnnotateUdp { uid, value, .. } => {
+                state.udp_annotated(&uid, value);
+                done.push(format!("annotate UDP of {uid} {value:?}"));
+            }
             Step::ReduceCapture {
                 sandbox,
                 options,
@@ -155,6 +163,25 @@ fn new_pod_is_pending_and_uncaptured_until_ztunnel_acks() {
     assert_eq!(
         reconcile(&mut state, RuleOrigin::New),
         ["annotate a pending"]
+    );
+}
+
+#[test]
+fn udp_is_announced_only_after_its_sockets_and_rules_exist() {
+    let mut state = state(&[]);
+    let labels = [(UDP_LABEL.to_owned(), "enabled".to_owned())].into();
+    state.pod_applied(Pod { labels, ..pod("a") });
+    state.sandbox_added(captured("a", 1));
+    ack(&mut state, "a", 1, "");
+
+    assert_eq!(
+        reconcile(&mut state, RuleOrigin::New),
+        [
+            "check UDP listeners in a",
+            "capture a",
+            "annotate a enabled",
+            "annotate UDP of a Captured"
+        ]
     );
 }
 

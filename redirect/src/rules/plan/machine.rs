@@ -91,7 +91,7 @@ fn inbound_plaintext(family: Family) -> [Match; 5] {
 fn mangle_table(options: &MachineOptions) -> Table {
     let diverted = || Match::ConnectionMark(CmpOp::Eq, DIVERTED_MARK);
     let to_application = || Match::ConnectionMark(CmpOp::Eq, CONNECTION_MARK);
-    let tproxy = || Match::Tproxy(INBOUND_PLAINTEXT_PORT);
+    let tproxy = || Match::Tproxy(Transport::Tcp, INBOUND_PLAINTEXT_PORT);
 
     let mut prerouting = vec![
         // A container's replies to ztunnel, which connects from the client's address.

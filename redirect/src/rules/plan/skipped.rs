@@ -39,7 +39,7 @@ impl Skipped {
             .ranges()
             .iter()
             .cloned()
-            .map(Match::DestinationPorts);
+            .map(|ports| Match::DestinationPorts(Transport::Tcp, ports));
         let sources = self
             .sources
             .iter()
@@ -52,6 +52,11 @@ impl Skipped {
 
     pub(super) fn outbound_rules(&self) -> impl Iterator<Item = Rule> {
         let ports = self.outbound_ports.ranges().iter().cloned();
-        ports.map(|ports| rule([Match::DestinationPorts(ports)], Action::Accept))
+        ports.map(|ports| {
+            rule(
+                [Match::DestinationPorts(Transport::Tcp, ports)],
+                Action::Accept,
+            )
+        })
     }
 }

@@ -67,6 +67,8 @@ impl TestGateway {
             inactivity_timeout: LONG_TIMEOUT,
             drain_accept_period: Duration::ZERO,
             listener_drain_deadline: Duration::ZERO,
+            udp_idle_timeout: LONG_TIMEOUT,
+            max_udp_flows: 100,
         };
         adjust(&mut config);
         let env = TestEnv::for_gateway(connections).await;

@@ -1,6 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Traces the path of a connection hop by hop, up to the first hop that denies it.
 
+mod network_policies;
+mod udp;
+
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
@@ -9,6 +12,7 @@ use mesh::balance::{self, PortRule};
 use mesh::service::Mode;
 use mesh::workload::TunnelProtocol;
 use mesh::{PickContext, Service, Upstream, Workload};
+use network_policy::Protocol;
 use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use spiffe::SpiffeId;
@@ -30,17 +34,20 @@ pub(super) fn trace(
     ctx: ExplainContext<'_>,
     source: &Arc<Workload>,
     destination: SocketAddr,
+    protocol: Protocol,
 ) -> Explanation {
     let tracer = PathTracer {
         ctx,
         source,
         destination,
+        protocol,
     };
     let addressed =
         ctx.store
             .service_by_vip(ctx.network, destination.ip(), Some(&source.namespace));
     let mut hops = Vec::new();
     let traced = match is_in_mesh(source) {
+        _ if protocol == Protocol::Udp => tracer.udp_hop().map(|hop| hops.push(hop)),
         true => tracer.follow(tracer.route(), &mut hops),
         false => tracer.uncaptured_hop(addressed).map(|hop| hops.push(hop)),
     };
@@ -52,6 +59,7 @@ pub(super) fn trace(
         source_ip: Some(tracer.source_ip()),
         service: addressed.map(|service| service.key().to_string()),
         destination: destination.to_string(),
+        protocol: (protocol == Protocol::Udp).then(|| "udp".to_owned()),
         allowed: route_error.is_none() && denied.is_none(),
         reason: route_error.or(deciding).unwrap_or_default(),
         hops,
@@ -63,6 +71,7 @@ struct PathTracer<'a> {
     ctx: ExplainContext<'a>,
     source: &'a Arc<Workload>,
     destination: SocketAddr,
+    protocol: Protocol,
 }
 
 impl PathTracer<'_> {
@@ -120,10 +129,11 @@ impl PathTracer<'_> {
                 (found.cloned(), self.destination)
             }
         };
-        Ok(match workload {
+        let hop = match workload {
             Some(workload) => self.plaintext_hop(&workload, to),
             None => external_hop(to),
-        })
+        };
+        Ok(self.with_network_policies(hop, to))
     }
 
     /// A plaintext hop to a workload. If the workload is in the mesh, its node enforces policy.
@@ -177,14 +187,22 @@ impl PathTracer<'_> {
 
     /// Appends the hops of a route. On an error, `hops` has those that the connection passes first.
     fn follow(&self, route: Route, hops: &mut Vec<Hop>) -> Result<(), String> {
+        if matches!(route, Route::Waypoint { .. } | Route::Gateway { .. }) {
+            self.check_egress(&route)?;
+        }
         match route {
-            Route::Passthrough { destination } => hops.push(external_hop(destination)),
+            Route::Passthrough { destination } => {
+                hops.push(self.with_network_policies(external_hop(destination), destination))
+            }
             // A destination outside the mesh enforces no policy.
             Route::Direct {
                 destination,
                 workload,
                 ..
-            } => hops.push(self.direct_hop(&self.source.identity, &workload, destination)),
+            } => {
+                let hop = self.direct_hop(&self.source.identity, &workload, destination);
+                hops.push(self.with_network_policies(hop, destination));
+            }
             Route::Hbone {
                 tunnel,
                 authority,
@@ -202,7 +220,8 @@ impl PathTracer<'_> {
                     expected: &expected,
                 };
                 let verdict = evaluate(&policies, &connection);
-                hops.push(hop.explain(self.ctx, HopTarget::Endpoint, verdict));
+                let hop = hop.explain(self.ctx, HopTarget::Endpoint, verdict);
+                hops.push(self.with_network_policies(hop, connection.destination));
             }
             Route::Waypoint {
                 tunnel,
@@ -272,7 +291,8 @@ impl PathTracer<'_> {
                     return Err(format!("service {} has no port {port}", service.key()));
                 };
                 let port = if target == 0 { port } else { target };
-                return Ok(external_hop(SocketAddr::new(self.destination.ip(), port)));
+                let to = SocketAddr::new(self.destination.ip(), port);
+                return Ok(self.with_network_policies(external_hop(to), to));
             }
             Some(service) => {
                 let picked = self.pick(service, waypoint)?;
@@ -295,7 +315,7 @@ impl PathTracer<'_> {
         if workload.protocol_for(port) == TunnelProtocol::None {
             let mut hop = self.direct_hop(&waypoint.identity, &workload, to);
             show_host(&mut hop, &workload.hostname);
-            return Ok(hop);
+            return Ok(self.with_network_policies(hop, to));
         }
         // The waypoint names the original client only if a policy needs it, and only the pod's own waypoint is trusted.
         let needs_caller = store.policies_need_caller(&workload, &waypoint.identity);
@@ -326,7 +346,7 @@ impl PathTracer<'_> {
         let mut hop = hop.explain(self.ctx, HopTarget::Endpoint, verdict);
         hop.on_behalf_of = connection.caller.map(ToString::to_string);
         show_host(&mut hop, &workload.hostname);
-        Ok(hop)
+        Ok(self.with_network_policies(hop, to))
     }
 }
 

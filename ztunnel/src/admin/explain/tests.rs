@@ -116,6 +116,7 @@ fn run_explain(
         source,
         destination,
         port: None,
+        protocol: network_policy::Protocol::Tcp,
     };
     explain(ctx, query)
 }

@@ -194,6 +194,7 @@ impl PodContext {
             *self.policy_missing_since.lock() = None;
             return None;
         }
+        crate::proxy::network_policies::reauthorize(self);
         self.reauthorize_with(|authorize| self.connections.reauthorize(authorize))
     }
 

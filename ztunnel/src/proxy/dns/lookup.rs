@@ -16,9 +16,12 @@ use crate::dns::answer::{self, ExtendedError, Transport};
 use crate::dns::cache::Cache;
 use crate::dns::message::{self, Query, QueryError, Rcode};
 use crate::dns::names::{Decision, NameScope};
-use crate::dns::upstreams::{UpstreamError, query_over, query_server, relay_datagram};
+use crate::dns::upstreams::{
+    UpstreamError, query_over, query_server, relay_datagram, single_exchange,
+};
 use crate::failure::Failure;
 use crate::proxy::context::PodContext;
+use crate::proxy::udp::exchange;
 
 /// Why a query failed in the DNS proxy.
 #[derive(Debug, thiserror::Error)]
@@ -89,6 +92,16 @@ pub(super) fn addressed_server(pod: &PodContext, origin: QueryOrigin) -> Option<
     original.filter(|server| server.port() != port)
 }
 
+/// Sends a datagram unchanged to a server whose UDP the mesh captures.
+async fn relay_in_tunnel(
+    pod: &Arc<PodContext>,
+    server: SocketAddr,
+    request: &[u8],
+) -> Result<Vec<u8>, UpstreamError> {
+    let is_reply = |response: &[u8]| message::is_reply_to(request, response);
+    single_exchange(server, exchange::exchange(pod, server, request, is_reply)).await
+}
+
 impl DnsProxy {
     /// Returns the response to a pod's message, or `None` if no response can be sent.
     pub(super) async fn respond(
@@ -103,7 +116,12 @@ impl DnsProxy {
             && message::is_for_zone_server(message)
             && let Some(server) = addressed_server(pod, origin)
         {
-            return match relay_datagram(pod.dns_sockets(), server, message).await {
+            let relayed = if exchange::needs_tunnel(pod, server).await {
+                Box::pin(relay_in_tunnel(pod, server, message)).await
+            } else {
+                relay_datagram(pod.dns_sockets(), server, message).await
+            };
+            return match relayed {
                 Ok(response) => Some(response),
                 Err(error) => self.reject(pod, origin, message, QueryFailure::Upstream(error)),
             };
@@ -166,7 +184,10 @@ impl DnsProxy {
     fn custom_server(&self, pod: &PodContext, origin: QueryOrigin) -> Option<SocketAddr> {
         addressed_server(pod, origin).filter(|server| {
             !self.resolver.upstreams.contains(*server)
-                || (origin.transport == Transport::Tcp && outbound::is_in_mesh(pod, *server))
+                || match origin.transport {
+                    Transport::Tcp => outbound::is_in_mesh(pod, *server),
+                    Transport::Udp => exchange::is_tunnelled(pod, *server),
+                }
         })
     }
 
@@ -202,6 +223,9 @@ impl DnsProxy {
         let start = Instant::now();
         let (sockets, upstreams) = (pod.dns_sockets(), &self.resolver.upstreams);
         let result = match (server, origin.transport) {
+            (Some(server), Transport::Udp) if exchange::needs_tunnel(pod, server).await => {
+                Box::pin(relay_in_tunnel(pod, server, query.bytes())).await
+            }
             // A pod's connections to itself are not captured.
             (Some(server), transport)
                 if transport == Transport::Udp

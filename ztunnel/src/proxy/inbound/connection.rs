@@ -14,10 +14,12 @@ use std::fmt::Display;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
 
-use hbone::wire::ConnectRequest;
+use futures_util::TryFutureExt as _;
+use hbone::wire::{ConnectRequest, Payload};
 use http::StatusCode;
 use mesh::policy::RulesDigest;
 use mesh::{Service, Workload};
+use network_policy::Protocol;
 use ops::workers::WorkerId;
 use proxy_core::proxy_protocol::ProxyHeader;
 use proxy_core::telemetry::source_workload;
@@ -29,9 +31,10 @@ use crate::config::{AppTunnel, Baggage};
 use crate::failure::Failure;
 use crate::limits::ConnectionPermit;
 use crate::proxy::connections::{
-    ConnectionView, InboundAttributes, RequestedDestination, TrackedConnection,
+    CONNECT_UDP, ConnectionView, InboundAttributes, RequestedDestination, TrackedConnection,
 };
 use crate::proxy::context::{ConnectTarget, PodContext};
+use crate::proxy::network_policies;
 use crate::route::{self, ProxyHeaderInfo};
 use crate::telemetry::{
     ConnectionInfo, ConnectionLabels, ConnectionRecord, PeerLabels, Reporter, Security,
@@ -65,9 +68,9 @@ pub(crate) struct AuthorizedConnection {
     workload: Arc<Workload>,
     proxy_info: Option<ProxyHeaderInfo>,
     attrs: InboundAttributes,
-    record: ConnectionRecord,
-    tracked: TrackedConnection,
-    permit: ConnectionPermit,
+    pub record: ConnectionRecord,
+    pub tracked: TrackedConnection,
+    pub permit: ConnectionPermit,
 }
 
 /// A connection that is established to the application.
@@ -113,6 +116,10 @@ impl InboundContext {
                 (self.local_addr, Some(request.authority.clone()))
             }
         };
+        let (protocol, transport) = match request.payload {
+            Payload::Tcp => (Protocol::Tcp, self.protocol),
+            Payload::Udp => (Protocol::Udp, CONNECT_UDP),
+        };
         let record = pod.shared.recorder.open(
             self.worker,
             ConnectionInfo {
@@ -122,6 +129,7 @@ impl InboundContext {
                     destination: PeerLabels::with_identity_of(&workload),
                     service: service.as_deref().map(Into::into),
                     security: self.security,
+                    protocol,
                 },
                 source: self.peer,
                 destination: local_addr,
@@ -140,13 +148,24 @@ impl InboundContext {
             src: self.peer,
             original_dst: forwarded_host,
             actual_dst: destination,
-            protocol: self.protocol,
+            protocol: transport,
             verdict: None,
         };
         let tracked = pod
             .connections
             .track(self.worker, Some(attrs.clone()), view);
-        match pod.authorize(&attrs).await {
+        let inbound = network_policies::Inbound {
+            peer: self.peer.ip(),
+            identity: Some(identity),
+            claimed_caller: request.caller_address,
+            destination,
+            protocol,
+        };
+        match inbound
+            .authorize(pod, &workload, &tracked)
+            .and_then(|()| pod.authorize(&attrs))
+            .await
+        {
             Ok(verdict) => tracked.set_verdict(verdict),
             Err(denied) => {
                 record.close(Err(denied));

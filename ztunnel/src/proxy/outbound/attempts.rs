@@ -28,6 +28,7 @@ use crate::endpoints::EndpointGuard;
 use crate::failure::{Failure, ResponseFlag};
 use crate::proxy::connections::TrackedConnection;
 use crate::proxy::context::CONNECT_TIMEOUT;
+use crate::proxy::network_policies::{CheckedFlow, denied};
 use crate::telemetry::{ConnectionInfo, ConnectionRecord};
 
 /// Maximum number of endpoints that one connection tries.
@@ -78,6 +79,12 @@ impl<'a> ConnectAttempts<'a> {
         let outcome = loop {
             if hop.is_peer_known() {
                 self.update_record(hop.connection_info(self.ctx, None));
+            }
+            if let Some(flow) = hop.flow.take()
+                && let Err(denial) =
+                    CheckedFlow::outbound(*flow).admit(&self.ctx.pod.shared.mesh.read(), tracked)
+            {
+                break Err(denied(denial));
             }
             let (failure, next) = match self.attempt(&hop).await {
                 Ok(connected) => break Ok(connected),

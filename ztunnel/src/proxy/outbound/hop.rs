@@ -40,6 +40,8 @@ pub(super) struct Hop {
     pub(super) inner_endpoint: Option<Endpoint>,
     /// The remote cluster or network gateway that the hop leads through.
     pub(super) domain: Option<FailureDomain>,
+    /// What the client's NetworkPolicies must allow.
+    pub(super) flow: Option<Box<network_policy::Flow>>,
     pub(super) service: Option<Arc<Service>>,
     peer: PeerLabels,
     transport: Transport,
@@ -103,6 +105,7 @@ impl Hop {
                 endpoint,
                 inner_endpoint: None,
                 domain: None,
+                flow: None,
                 service: None,
                 peer: PeerLabels::default(),
                 transport: Transport::Plain,
@@ -128,6 +131,7 @@ impl Hop {
                     endpoint,
                     inner_endpoint: None,
                     domain: None,
+                    flow: None,
                     service,
                     peer: PeerLabels::with_identity_of(&workload),
                     transport,
@@ -145,6 +149,7 @@ impl Hop {
                 endpoint,
                 inner_endpoint: None,
                 domain: None,
+                flow: None,
                 service,
                 peer: PeerLabels::with_identity_of(&workload),
                 transport: Transport::Tunnel {
@@ -164,6 +169,7 @@ impl Hop {
                 endpoint,
                 inner_endpoint: None,
                 domain: None,
+                flow: None,
                 service,
                 peer: PeerLabels::with_identity_of(&waypoint),
                 transport: Transport::Tunnel {
@@ -189,6 +195,7 @@ impl Hop {
                     port,
                 }),
                 domain: None,
+                flow: None,
                 service: Some(service),
                 peer: PeerLabels::with_identity_of(&gateway),
                 transport: Transport::Gateway {
@@ -409,7 +416,7 @@ async fn connect_to_sidecar(
 }
 
 /// Dials tunnels from inside the pod, so that their source is the pod's address without an explicit bind.
-struct PodDialer<'a>(&'a Arc<PodContext>, WorkerId);
+pub(crate) struct PodDialer<'a>(pub &'a Arc<PodContext>, pub WorkerId);
 
 impl Dial for PodDialer<'_> {
     fn dial(&self, to: SocketAddr) -> BoxFuture<'static, io::Result<TcpStream>> {

@@ -15,6 +15,7 @@ use crate::proxy::connections::{
     ConnectionView, DOUBLE_HBONE, HBONE, InboundAttributes, RequestedDestination, SAME_NODE, TCP,
     TrackedConnection,
 };
+use crate::proxy::network_policies::CheckedFlow;
 use crate::telemetry::{
     ConnectionInfo, ConnectionLabels, ConnectionRecord, PeerLabels, Reporter, Security,
     SuspendedRecord,
@@ -40,6 +41,8 @@ pub(crate) struct SuspendedConnection {
     /// The original destination of an outbound connection, or where an inbound one goes.
     pub original: SocketAddr,
     pub endpoint: Option<Endpoint>,
+    /// Its ends have no labels yet.
+    pub flow: Option<CheckedFlow>,
 }
 
 /// Addresses and identities are text.
@@ -80,6 +83,34 @@ pub(crate) struct ConnectionState {
     attempts: u32,
     #[prost(uint64, tag = 16)]
     age_micros: u64,
+    #[prost(message, optional, tag = 17)]
+    flow: Option<FlowState>,
+}
+
+/// The ends that NetworkPolicies see.
+#[derive(Message)]
+struct FlowState {
+    #[prost(string, tag = 1)]
+    source_ip: String,
+    #[prost(string, tag = 2)]
+    destination: String,
+}
+
+impl FlowState {
+    fn parse(self, attrs: Option<&InboundAttributes>) -> Result<CheckedFlow, InvalidState> {
+        let end = |ip| network_policy::Endpoint { ip, pod: None };
+        let destination: SocketAddr = parse(&self.destination, "destination of the flow")?;
+        let flow = network_policy::Flow {
+            source: end(parse(&self.source_ip, "source of the flow")?),
+            destination: end(destination.ip()),
+            protocol: network_policy::Protocol::Tcp,
+            port: destination.port(),
+        };
+        Ok(match attrs {
+            Some(attrs) => CheckedFlow::inbound(flow, attrs.identity.as_ref()),
+            None => CheckedFlow::outbound(flow),
+        })
+    }
 }
 
 /// What policy matches on, besides the addresses.
@@ -175,6 +206,10 @@ impl ConnectionState {
             sent: record.sent,
             received: record.received,
             attempts: record.attempts,
+            flow: tracked.flow().map(|CheckedFlow { flow, .. }| FlowState {
+                source_ip: flow.source.ip.to_string(),
+                destination: SocketAddr::new(flow.destination.ip, flow.port).to_string(),
+            }),
             age_micros: record.age.as_micros() as u64,
         }
     }
@@ -213,6 +248,7 @@ impl ConnectionState {
                 name: service.name.into(),
             }),
             security,
+            protocol: network_policy::Protocol::Tcp,
         };
         let original = parse_optional(self.original_destination, "original destination")?;
         Ok(SuspendedConnection {
@@ -238,6 +274,10 @@ impl ConnectionState {
                 protocol,
                 verdict: None,
             },
+            flow: self
+                .flow
+                .map(|flow| flow.parse(attrs.as_ref()))
+                .transpose()?,
             attrs,
             original: original.unwrap_or(actual_dst),
             endpoint: match self.endpoint {

@@ -48,7 +48,7 @@ fn check(
 
 /// A cache that has published `web` and `api`.
 fn synced_cache() -> ObjectCache {
-    let mut cache = ObjectCache::new(PODS);
+    let mut cache = ObjectCache::new(&PODS.map(crate::api::WatchSpec::all));
     let first = [
         WatchUpdate::ListStarted,
         pod("web", "1"),
@@ -61,7 +61,7 @@ fn synced_cache() -> ObjectCache {
 
 #[test]
 fn nothing_is_published_until_every_kind_has_synced() {
-    let mut cache = ObjectCache::new([Kind::Pod, Kind::Service]);
+    let mut cache = ObjectCache::new(&[Kind::Pod, Kind::Service].map(crate::api::WatchSpec::all));
     check(
         &mut cache,
         [
@@ -81,7 +81,7 @@ fn nothing_is_published_until_every_kind_has_synced() {
 
 #[test]
 fn the_first_batch_is_published_even_if_empty() {
-    let mut cache = ObjectCache::new(PODS);
+    let mut cache = ObjectCache::new(&PODS.map(crate::api::WatchSpec::all));
     check(
         &mut cache,
         [WatchUpdate::ListStarted, WatchUpdate::ListComplete],
@@ -186,7 +186,8 @@ fn a_watch_problem_is_published_once() {
 
 #[test]
 fn the_first_batch_does_not_wait_for_an_advisory_kind() {
-    let mut cache = ObjectCache::new([Kind::Pod, Kind::NetworkPolicy]);
+    let mut cache =
+        ObjectCache::new(&[Kind::Pod, Kind::NetworkPolicy].map(crate::api::WatchSpec::all));
     cache.apply(Kind::NetworkPolicy, WatchUpdate::ListStarted);
     check(
         &mut cache,

@@ -2,8 +2,8 @@
 //! On-disk snapshots of the last valid objects of each manifest file, for use after a restart.
 //!
 //! Each manifest file has one snapshot, named by a hash of its path. Each line is a kind, a space and an object as
-//! JSON. The kinds that the first release cannot load are in a second file beside it, and Linkerd's in a third.
-//! Secrets are never saved.
+//! JSON. The kinds that the first release cannot load are in a second file beside it, Linkerd's in a third, and
+//! NetworkPolicies and UDPRoutes in a fourth. Secrets are never saved.
 //! One more file holds the precedence of duplicate definitions. Only the owner can read the files.
 
 use std::collections::{BTreeMap, HashSet};
@@ -22,6 +22,9 @@ pub(super) type Precedence = BTreeMap<String, Vec<String>>;
 
 /// The kinds of the second file.
 const LATER_KINDS: [Kind; 2] = [Kind::ListenerSet, Kind::IstioGateway];
+
+/// The kinds of the fourth file.
+const LATEST_KINDS: [Kind; 2] = [Kind::NetworkPolicy, Kind::UDPRoute];
 
 #[derive(Debug)]
 pub(crate) struct SnapshotStore {
@@ -45,7 +48,10 @@ impl SnapshotStore {
         let text = text.filter(|text| !text.is_empty())?;
         let objects = text.lines().map(|line| {
             let (kind, json) = line.split_once(' ')?;
-            PackedObject::from_json(Kind::from_name(kind)?, json.as_bytes())
+            let latest = LATEST_KINDS
+                .into_iter()
+                .find(|latest| latest.as_str() == kind);
+            PackedObject::from_json(latest.or_else(|| Kind::from_name(kind))?, json.as_bytes())
         });
         objects.collect()
     }
@@ -56,12 +62,13 @@ impl SnapshotStore {
         manifest: &Path,
         objects: impl Iterator<Item = (Kind, &'o PackedObject)>,
     ) -> io::Result<()> {
-        let mut texts = [Vec::new(), Vec::new(), Vec::new()];
-        // Advisory kinds enforce nothing, and an earlier release could not load a snapshot that holds one.
-        for (kind, object) in
-            objects.filter(|(kind, _)| Kind::ALL.contains(kind) || kind.is_linkerd())
-        {
+        let mut texts = [const { Vec::new() }; 4];
+        // The other advisory kinds enforce nothing, and an earlier release could not load a snapshot that holds one.
+        for (kind, object) in objects.filter(|(kind, _)| {
+            Kind::ALL.contains(kind) || kind.is_linkerd() || LATEST_KINDS.contains(kind)
+        }) {
             let text = match kind {
+                _ if LATEST_KINDS.contains(&kind) => &mut texts[3],
                 _ if kind.is_linkerd() => &mut texts[2],
                 _ => &mut texts[usize::from(LATER_KINDS.contains(&kind))],
             };
@@ -144,12 +151,13 @@ impl SnapshotStore {
     }
 
     /// The files of a manifest's snapshot.
-    fn paths(&self, manifest: &Path) -> [PathBuf; 3] {
+    fn paths(&self, manifest: &Path) -> [PathBuf; 4] {
         let first = self.path(manifest);
         [
             first.clone(),
             first.with_extension("2"),
             first.with_extension("3"),
+            first.with_extension("4"),
         ]
     }
 

@@ -2,6 +2,7 @@
 //! Converts field blocks to and from CONNECT requests (RFC 9113 §8.5) and responses, with the validation of §8.1 to
 //! §8.3.
 
+use h2::ext::Protocol;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 use http::{Method, Request, Response, StatusCode, Uri};
 
@@ -43,6 +44,11 @@ pub(in crate::engine) fn write_request(request: &Request<()>, out: &mut Vec<u8>)
     if let Some(authority) = request.uri().authority() {
         Encoder::field(out, b":authority", authority.as_str().as_bytes());
     }
+    if let Some(protocol) = request.extensions().get::<Protocol>() {
+        Encoder::field(out, b":protocol", protocol.as_ref());
+        Encoder::field(out, b":scheme", b"https");
+        Encoder::field(out, b":path", request.uri().path().as_bytes());
+    }
     write_headers(request.headers(), out);
 }
 
@@ -61,8 +67,10 @@ fn write_headers(headers: &HeaderMap, out: &mut Vec<u8>) {
 struct Fields {
     method: Option<Method>,
     authority: Option<String>,
-    /// Whether `:path`, `:scheme` or `:protocol` is present, which a plain CONNECT forbids.
-    other_pseudo: bool,
+    /// An extended CONNECT has these three (RFC 8441 §4), and a plain one has none of them.
+    protocol: Option<String>,
+    scheme: Option<String>,
+    path: Option<String>,
     status: Option<StatusCode>,
     headers: HeaderMap,
 }
@@ -117,22 +125,20 @@ impl Fields {
     }
 
     fn add_pseudo(&mut self, name: &[u8], value: &[u8]) -> Result<(), &'static str> {
+        let text =
+            || String::from_utf8(value.to_vec()).map_err(|_| "a pseudo-header that is not UTF-8");
         let repeated = match name {
             b":method" => {
                 let method = Method::from_bytes(value).map_err(|_| "invalid :method")?;
                 self.method.replace(method).is_some()
             }
-            b":authority" => {
-                let text = std::str::from_utf8(value).map_err(|_| "invalid :authority")?;
-                self.authority.replace(text.to_owned()).is_some()
-            }
+            b":authority" => self.authority.replace(text()?).is_some(),
+            b":protocol" => self.protocol.replace(text()?).is_some(),
+            b":scheme" => self.scheme.replace(text()?).is_some(),
+            b":path" => self.path.replace(text()?).is_some(),
             b":status" => {
                 let status = StatusCode::from_bytes(value).map_err(|_| "invalid :status")?;
                 self.status.replace(status).is_some()
-            }
-            b":path" | b":scheme" | b":protocol" => {
-                self.other_pseudo = true;
-                false
             }
             _ => return Err("an unknown pseudo-header"),
         };
@@ -142,14 +148,36 @@ impl Fields {
         Ok(())
     }
 
+    fn is_extended(&self) -> bool {
+        self.protocol.is_some() || self.scheme.is_some() || self.path.is_some()
+    }
+
     fn into_request(self) -> Result<Request<()>, &'static str> {
-        let method = self.method.ok_or("a request without method")?;
+        let method = self.method.clone().ok_or("a request without method")?;
         if self.status.is_some() {
             return Err("a request with a status");
         }
-        if method == Method::CONNECT && self.other_pseudo {
-            return Err("a CONNECT with path, scheme or protocol");
+        if method == Method::CONNECT && self.is_extended() {
+            let (Some(protocol), Some(scheme), Some(authority), Some(path)) =
+                (self.protocol, self.scheme, self.authority, self.path)
+            else {
+                return Err("a CONNECT with only some of protocol, scheme, authority and path");
+            };
+            let uri = Uri::builder()
+                .scheme(&*scheme)
+                .authority(authority)
+                .path_and_query(path)
+                .build();
+            let request = uri.and_then(|uri| {
+                Request::connect(uri)
+                    .extension(Protocol::from(&*protocol))
+                    .body(())
+            });
+            let mut request = request.map_err(|_| "invalid URI")?;
+            *request.headers_mut() = self.headers;
+            return Ok(request);
         }
+
         let mut request = Request::new(());
         *request.method_mut() = method;
         // An authority that is not a valid URI is treated as missing, so the client gets an error status instead of a
@@ -164,7 +192,7 @@ impl Fields {
     }
 
     fn into_response(self) -> Result<Response<()>, &'static str> {
-        if self.method.is_some() || self.authority.is_some() || self.other_pseudo {
+        if self.method.is_some() || self.authority.is_some() || self.is_extended() {
             return Err("a response with request pseudo-headers");
         }
         let mut response = Response::new(());

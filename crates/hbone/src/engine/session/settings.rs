@@ -12,6 +12,8 @@ const MAX_CONCURRENT_STREAMS: u16 = 3;
 const INITIAL_WINDOW_SIZE: u16 = 4;
 const MAX_FRAME_SIZE: u16 = 5;
 const MAX_HEADER_LIST_SIZE: u16 = 6;
+/// RFC 8441 §3.
+const ENABLE_CONNECT_PROTOCOL: u16 = 8;
 
 /// Valid range of SETTINGS_MAX_FRAME_SIZE.
 pub(super) const FRAME_SIZE_RANGE: std::ops::RangeInclusive<u32> = 16_384..=16_777_215;
@@ -26,7 +28,10 @@ pub(super) fn send(role: Role, limits: &SessionLimits, out: &mut SendBuffer) {
     set(HEADER_TABLE_SIZE, 0);
     match role {
         Role::Client => set(ENABLE_PUSH, 0),
-        Role::Server => set(MAX_CONCURRENT_STREAMS, limits.max_streams),
+        Role::Server => {
+            set(MAX_CONCURRENT_STREAMS, limits.max_streams);
+            set(ENABLE_CONNECT_PROTOCOL, 1);
+        }
     }
     if limits.windows.initial != DEFAULT_WINDOW {
         set(INITIAL_WINDOW_SIZE, limits.windows.initial);

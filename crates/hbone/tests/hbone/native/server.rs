@@ -42,6 +42,8 @@ async fn server_first_protocols_work() {
 async fn headers_arrive_and_the_response_describes_the_destination() {
     let mut mesh = Mesh::new().await;
     let request = ConnectRequest {
+        payload: hbone::wire::Payload::Tcp,
+        caller_address: None,
         authority: echo().await.into(),
         baggage: Some(Baggage {
             namespace: Some("test".into()),

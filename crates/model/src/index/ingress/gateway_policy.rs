@@ -249,6 +249,7 @@ pub(super) fn add_route_policies(
         Some(Route::Http(route)) => route,
         Some(Route::Tls(route)) => return refuse_if_restricted(&own, &mut route.backends),
         Some(Route::Tcp(route)) => return refuse_if_restricted(&own, &mut route.backends),
+        Some(Route::Udp(route)) => return refuse_if_restricted(&own, &mut route.backends),
         None => return,
     };
     let inherited = resource

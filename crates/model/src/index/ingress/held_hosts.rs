@@ -21,7 +21,10 @@ pub(crate) fn add_refusing_listeners(
     };
     let mut by_port = HashMap::new();
     let mut served = HashSet::new();
-    for listener in listeners.iter() {
+    for listener in listeners
+        .iter()
+        .filter(|listener| listener.kind() != Kind::Udp)
+    {
         by_port.entry(bound_port(listener)).or_insert(listener);
         served.insert((bound_port(listener), listener.hostname.as_str()));
     }
@@ -33,7 +36,7 @@ pub(crate) fn add_refusing_listeners(
         }
         let neighbour = by_port.get(&port)?;
         let kind = match neighbour.kind() {
-            Kind::Tcp => return None,
+            Kind::Tcp | Kind::Udp => return None,
             Kind::Http => Kind::Http,
             Kind::Https | Kind::TlsPassthrough | Kind::TlsTerminate => Kind::Https,
         };

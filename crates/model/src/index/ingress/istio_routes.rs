@@ -326,6 +326,8 @@ fn server_routes(state: &State, binding: &Binding<'_>, route: &Route) -> Vec<wir
                 routes.push((attachments, Message::Tls(message)));
             }
         }
+        // An Istio Gateway has no UDP servers.
+        Kind::Udp => {}
         Kind::TlsTerminate | Kind::Tcp => {
             let rule = rules
                 .tcp

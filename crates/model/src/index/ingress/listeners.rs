@@ -369,6 +369,8 @@ impl<'a> Builder<'a> {
                 tls: tls.as_ref().map(ListenerTls::message),
                 ..wire::Listener::default()
             }),
+            // No other listener could get its datagrams.
+            (Ok(Protocol::Udp), Some(_)) => {}
             (Ok(_), Some(_)) => {
                 self.resolved.held_hosts.insert(HeldHost {
                     port: listener.port,

@@ -124,6 +124,7 @@ fn build_report(state: &State, name: &NamespacedName) -> Option<GatewayReport> {
         generation: spec.generation,
         service_account: spec.service_account.clone(),
         ports: gateway_ports(state, name),
+        udp_ports: udp_ports(state, name),
         conditions: resolved.status.conditions.clone(),
         attached_listener_sets: resolved.sets.values().filter(is_accepted).count(),
         listeners: listeners(Owner { kind, name }, &spec.listeners, &resolved.status),
@@ -136,17 +137,26 @@ fn gateway_ports(state: &State, name: &NamespacedName) -> BTreeMap<u16, PortUse>
     for listener in state.ingress.gateways.served_listeners(name) {
         let port = u16::try_from(listener.port).unwrap_or_default();
         let target = u16::try_from(listener.target_port).ok();
+        let protocol = match listener.kind() {
+            Protocol::Http => "http",
+            Protocol::Https => "https",
+            Protocol::TlsPassthrough | Protocol::TlsTerminate => "tls",
+            Protocol::Tcp => "tcp",
+            Protocol::Udp => continue,
+        };
         ports.entry(port).or_insert(PortUse {
             target: target.filter(|target| *target != 0).unwrap_or(port),
-            protocol: match listener.kind() {
-                Protocol::Http => "http",
-                Protocol::Https => "https",
-                Protocol::TlsPassthrough | Protocol::TlsTerminate => "tls",
-                Protocol::Tcp => "tcp",
-            },
+            protocol,
         });
     }
     ports
+}
+
+fn udp_ports(state: &State, name: &NamespacedName) -> BTreeSet<u16> {
+    let listeners = state.ingress.gateways.served_listeners(name).iter();
+    let udp = listeners.filter(|listener| listener.kind() == Protocol::Udp);
+    udp.filter_map(|listener| listener.port.try_into().ok())
+        .collect()
 }
 
 /// The problems of a Gateway or ListenerSet, without the conditions that only repeat others.

@@ -191,6 +191,10 @@ fn resolve_from(
     reference: &Reference,
     traffic: (Option<u16>, TrafficKind),
 ) -> Result<wire::Destination, ResolveError> {
+    if route.kind == kinds::Kind::UDPRoute {
+        return udp_destination(state, reference);
+    }
+
     let (requested_port, traffic) = traffic;
     let mut subset_name = None;
     let (backend, port) = match reference {
@@ -276,6 +280,39 @@ fn resolve_from(
         port: port.into(),
         protocol: protocol.into(),
         traffic_policy,
+    })
+}
+
+/// Only a Service has UDP ports, and no traffic policy applies to them.
+fn udp_destination(
+    state: &State,
+    reference: &Reference,
+) -> Result<wire::Destination, ResolveError> {
+    let (name, port) = match reference {
+        Reference::Service { name, port } => (name, *port),
+        Reference::Invalid(error) => return Err(error.clone()),
+        _ => {
+            return Err(ResolveError::new(
+                ResolveError::INVALID_KIND,
+                "the backend of a UDPRoute must be a Service".to_owned(),
+            ));
+        }
+    };
+
+    let hostname = state.mesh().hostname(&name.namespace, &name.name);
+    let Some(service) = state.workloads.services.get(name) else {
+        return Err(not_found(format!(
+            "there is no Service {name}, or it has the type ExternalName"
+        )));
+    };
+    if service.udp_ports.iter().all(|listed| listed.port != port) {
+        return Err(not_found(format!("{hostname} has no UDP port {port}")));
+    }
+    Ok(wire::Destination {
+        namespace: name.namespace.to_string(),
+        hostname,
+        port: port.into(),
+        ..wire::Destination::default()
     })
 }
 

@@ -34,7 +34,7 @@ use crate::input::waypoint::binding::Binding;
 use crate::object::Problem;
 use crate::status::Verdict;
 
-/// HTTPRoutes, GRPCRoutes, TLSRoutes, TCPRoutes and Linkerd's HTTPRoutes.
+/// HTTPRoutes, GRPCRoutes, TLSRoutes, TCPRoutes, UDPRoutes and Linkerd's HTTPRoutes.
 #[derive(Debug, Default)]
 pub(crate) struct GatewayApiRoutes {
     objects: Table<RouteId, Route>,
@@ -54,6 +54,7 @@ impl Component for GatewayApiRoutes {
         Kind::GRPCRoute,
         Kind::TLSRoute,
         Kind::TCPRoute,
+        Kind::UDPRoute,
     ];
 
     fn apply(&mut self, change: &mut Change<'_>) {
@@ -62,6 +63,7 @@ impl Component for GatewayApiRoutes {
             name: change.name.clone(),
         };
         let after = change.object.and_then(|object| match object {
+            Object::UDPRoute(route) => Some(routes::udp(route, &mut change.problems)),
             _ if change.settings.linkerd().is_some() => linkerd::route::parse(object),
             Object::HTTPRoute(route) => Some(routes::http(route)),
             Object::GRPCRoute(route) => Some(routes::grpc(route)),

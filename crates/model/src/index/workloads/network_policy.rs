@@ -1,44 +1,87 @@
 // SPDX-License-Identifier: Apache-2.0
-//! NetworkPolicies, which are stored only to find those that block HBONE. Mesh traffic reaches a pod on port 15008
-//! regardless of its destination port.
+//! NetworkPolicies: their resources for proxies, if the mesh enforces them. Otherwise they are stored only to find those
+//! that block HBONE, because mesh traffic reaches a pod on port 15008 regardless of its destination port.
 
 use std::collections::BTreeMap;
 
-use kinds::Kind;
+use kinds::{Kind, ObjectKey};
+use network_policy::{Policy, Ports, Protocol, Selector, TUNNEL_POLICY_LABEL};
+use prost::Message as _;
 
 use super::binding::instance_of;
+use super::size::Admission;
+use crate::index::budget::Item;
+use crate::index::derived::{Derived, Resource};
+use crate::index::engine::{Derivation, Table};
 use crate::index::findings::{Findings, add_finding};
 use crate::index::linkerd::workload::is_enrolled;
 use crate::index::state::{Change, Component, State};
-use crate::input::kubernetes::network_policy::{self, NetworkPolicy};
 use crate::input::kubernetes::pod::{Pod, PodNetwork, PodPhase, Tunnel};
 use crate::input::waypoint::binding::HBONE_PORT;
-use crate::object::{NamespacedName, Problem};
+use crate::object::{Labels, NamespacedName, Problem, created, label};
+use crate::output::xds::network_policies as output;
 use crate::wellknown;
 
-/// The NetworkPolicies that restrict ingress. No derivation reads them.
+/// Short labels and ports take several times their encoded size in a proxy.
+const DECODED_FACTOR: usize = 8;
+
+/// The labels of a pod and its namespace are charged only above this, because replicas share them.
+const FREE_LABEL_BYTES: usize = 2048;
+
 #[derive(Debug, Default)]
 pub(crate) struct NetworkPolicies {
-    objects: BTreeMap<NamespacedName, NetworkPolicy>,
+    objects: Table<NamespacedName, StoredPolicy>,
+}
+
+#[derive(Debug, PartialEq)]
+struct StoredPolicy {
+    policy: Policy,
+    created: i64,
+    /// See [`TUNNEL_POLICY_LABEL`].
+    only_opens_tunnel: bool,
 }
 
 impl Component for NetworkPolicies {
     const KINDS: &[Kind] = &[Kind::NetworkPolicy];
 
     fn apply(&mut self, change: &mut Change<'_>) {
-        match change
+        let after = change
             .object::<kinds::NetworkPolicy>()
-            .and_then(|object| network_policy::parse(object, &mut change.problems))
-        {
-            Some(policy) => self.objects.insert(change.name.clone(), policy),
-            None => self.objects.remove(change.name),
-        };
+            .map(|object| StoredPolicy {
+                policy: kinds::network_policies::parse(object, &mut change.problems),
+                created: created(&object.metadata).unwrap_or_default(),
+                only_opens_tunnel: label(&object.metadata, TUNNEL_POLICY_LABEL).is_some(),
+            });
+        self.objects.set(change.name, after, change.work);
+        if change.settings.startup.installation.enforces_network_policy {
+            change.work.ensure(PolicyResource(change.name.clone()));
+        }
     }
 
     fn check(&self, state: &State, findings: &mut Findings) {
+        if is_enforced(state) {
+            return;
+        }
+        for (name, _) in self
+            .objects
+            .iter()
+            .filter(|(_, stored)| stored.only_opens_tunnel)
+        {
+            let reason = "opens every port of its pods to the mesh, which does not enforce NetworkPolicy: delete it, or set ENFORCE_NETWORK_POLICY=true";
+            add_finding(
+                findings,
+                name.key(Kind::NetworkPolicy),
+                Problem::new("spec", reason),
+            );
+        }
+
         // NetworkPolicies are additive, so all that select a pod are evaluated together.
         let mut by_pod = BTreeMap::new();
-        for (name, policy) in &self.objects {
+        for (name, StoredPolicy { policy, .. }) in self
+            .objects
+            .iter()
+            .filter(|(_, stored)| stored.policy.ingress.is_some())
+        {
             for (pod_name, pod) in selected_pods(state, &name.namespace, policy) {
                 if accepts_hbone(state, pod_name, pod) {
                     let (_, policies) = by_pod.entry(pod_name).or_insert_with(|| (pod, Vec::new()));
@@ -51,14 +94,17 @@ impl Component for NetworkPolicies {
         for (pod_name, (pod, mut policies)) in by_pod {
             if policies
                 .iter()
-                .any(|(_, policy)| policy.allows(pod, HBONE_PORT))
+                .any(|(_, policy)| tcp_ports(policy).any(|ports| has_tunnel_port(ports, pod)))
             {
                 continue;
             }
 
-            if policies.iter().any(|(_, policy)| policy.allows_tcp()) {
+            if policies
+                .iter()
+                .any(|(_, policy)| tcp_ports(policy).next().is_some())
+            {
                 // The fix belongs in the policy that opens ports, not in a default deny.
-                policies.retain(|(_, policy)| policy.allows_tcp());
+                policies.retain(|(_, policy)| tcp_ports(policy).next().is_some());
             } else if state
                 .workloads
                 .services
@@ -87,16 +133,128 @@ impl Component for NetworkPolicies {
     }
 }
 
+fn is_enforced(state: &State) -> bool {
+    state.settings.startup.installation.enforces_network_policy
+}
+
+/// The resource of an enforced policy.
+#[derive(Debug, PartialEq, Eq, Hash)]
+struct PolicyResource(NamespacedName);
+
+impl Derivation for PolicyResource {
+    type Stored = ();
+
+    fn object(&self) -> Option<ObjectKey> {
+        Some(self.0.key(Kind::NetworkPolicy))
+    }
+
+    fn derive(&self, state: &State) -> Option<Derived> {
+        let StoredPolicy {
+            policy,
+            created,
+            only_opens_tunnel,
+        } = state.workloads.network_policies.objects.get(&self.0)?;
+        let mut derived = Derived::default();
+        if *only_opens_tunnel {
+            return Some(derived);
+        }
+
+        let mut message = output::authorization(policy);
+        let place = "as written: it isolates all pods of its namespace, and allows nothing";
+        let item =
+            Item::new(self.0.key(Kind::NetworkPolicy), *created, place.to_owned()).for_policies();
+        if !derived
+            .charges
+            .admit(state, item, message.encoded_len() * DECODED_FACTOR)
+        {
+            message = output::authorization(&Policy {
+                namespace: policy.namespace.clone(),
+                name: policy.name.clone(),
+                selector: Selector::default(),
+                ingress: policy.ingress.as_ref().map(|_| Vec::new()),
+                egress: policy.egress.as_ref().map(|_| Vec::new()),
+            });
+        }
+        let name = NamespacedName::new(&*message.namespace, &*message.name);
+        derived
+            .resources
+            .push(Resource::authorization(&name, &message));
+        Some(derived)
+    }
+}
+
+/// What proxies need of a pod to enforce NetworkPolicies.
+pub(super) struct PolicyAttributes(Option<Box<proto::network_policy::Pod>>);
+
+impl PolicyAttributes {
+    pub(super) fn of(state: &State, name: &NamespacedName, pod: &Pod) -> Self {
+        let is_needed = is_enforced(state) && pod.network == PodNetwork::Own;
+        Self(is_needed.then(|| {
+            Box::new(output::pod(
+                pod,
+                state.workloads.namespaces.labels(&name.namespace),
+            ))
+        }))
+    }
+
+    /// What they take of the namespace's budget.
+    pub(super) fn charged_bytes(&self) -> usize {
+        let encoded = self.0.as_ref().map_or(0, |pod| pod.encoded_len());
+        encoded.saturating_sub(FREE_LABEL_BYTES) * DECODED_FACTOR
+    }
+
+    pub(super) fn into_message(
+        self,
+        admission: Admission,
+    ) -> Option<Box<proto::network_policy::Pod>> {
+        if admission == Admission::Refused && self.charged_bytes() > 0 {
+            return Some(Box::new(proto::network_policy::Pod {
+                too_large: true,
+                ..Default::default()
+            }));
+        }
+        self.0
+    }
+}
+
+/// The TCP ports that a policy opens, regardless of source.
+fn tcp_ports(policy: &Policy) -> impl Iterator<Item = &Ports> {
+    let ports = policy.ingress.iter().flatten().flat_map(|rule| &rule.ports);
+    ports.filter(|ports| {
+        matches!(
+            ports,
+            Ports::All | Ports::Range(Protocol::Tcp, _) | Ports::Named(Protocol::Tcp, _)
+        )
+    })
+}
+
+fn has_tunnel_port(ports: &Ports, pod: &Pod) -> bool {
+    match ports {
+        Ports::All => true,
+        Ports::Range(_, range) => range.contains(&HBONE_PORT),
+        Ports::Named(_, name) => pod.port(name) == Some(HBONE_PORT),
+    }
+}
+
 fn selected_pods<'s>(
     state: &'s State,
     namespace: &str,
-    policy: &NetworkPolicy,
+    policy: &Policy,
 ) -> Vec<(&'s NamespacedName, &'s Pod)> {
+    let exact = policy
+        .selector
+        .0
+        .iter()
+        .filter(|requirement| !requirement.is_negated && requirement.values.len() == 1);
+    let exact: Labels = exact
+        .map(|requirement| (requirement.key.clone(), requirement.values[0].clone()))
+        .collect();
+
     let pods = &state.workloads.pods;
-    let mut candidates = if policy.match_labels.is_empty() {
+    let mut candidates = if exact.is_empty() {
         pods.objects().in_namespace(namespace).collect()
     } else {
-        pods.selected(namespace, &policy.match_labels)
+        pods.selected(namespace, &exact)
     };
     candidates.retain(|(_, pod)| policy.selector.matches(&pod.labels));
     candidates

@@ -9,6 +9,7 @@ use kinds::Kind;
 use proto::workload as wire;
 
 use super::binding::{bind_workload, check_waypoint_label, instance_of};
+use super::network_policy::PolicyAttributes;
 use super::networks::with_network_gateway;
 use super::service_entry::entries_selecting;
 use super::size::{self, Admission};
@@ -183,9 +184,13 @@ impl Derivation for PodResource {
         }
 
         let object = || self.0.key(Kind::Pod);
-        let bytes = expanded_bytes(state, &self.0, pod);
+        let attributes = PolicyAttributes::of(state, &self.0, pod);
+        let bytes = expanded_bytes(state, &self.0, pod) + attributes.charged_bytes();
         let admission = Admission::charge(state, &mut derived.charges, object, None, bytes);
-        let (message, stored) = build_workload(state, &self.0, pod, admission);
+        let (mut message, stored) = build_workload(state, &self.0, pod, admission);
+        // Other clusters do not get these.
+        message.network_policy = attributes.into_message(admission);
+        message.udp_tunnel = pod.captures_udp;
         derived.resources = vec![Resource::workload(message)];
         derived.stored = stored;
         if admission == Admission::Refused {
@@ -247,6 +252,7 @@ fn build_workload(
 
     let mut shared = SharedPolicies::default();
     let mut memberships = BTreeMap::new();
+    let mut udp_services = BTreeMap::new();
     let mut policies;
     if admission == Admission::Refused {
         policies = vec![size::denial_name(&name.key(Kind::Pod)).to_string()];
@@ -267,10 +273,12 @@ fn build_workload(
         // same host, so the keys are unique.
         if !pod.awaits_addresses {
             for backed in services {
-                memberships.insert(
-                    workload::service_key(state.mesh(), backed.name),
-                    backed.ports,
+                let key = workload::service_key(state.mesh(), backed.name);
+                udp_services.extend(
+                    ports::other_udp_ports(backed.udp_ports, &backed.ports)
+                        .map(|list| (key.clone(), list)),
                 );
+                memberships.insert(key, backed.ports);
             }
             for (key, host_ports) in entries_selecting(state, &name.namespace, &pod.labels) {
                 memberships.insert(key, ports::entry_at_pod(&host_ports, pod));
@@ -289,6 +297,7 @@ fn build_workload(
         application_tunnel: own_gateway.and_then(|gateway| gateway.application_tunnel()),
     };
     let mut message = with_network_gateway(state, workload::pod(state.mesh(), input));
+    message.udp_services = udp_services;
     message.linkerd = linkerd_of_pod(state, name, pod);
 
     if state.is_multi_cluster() {
@@ -314,6 +323,7 @@ pub(crate) struct BackedService<'a> {
     pub(crate) service: &'a Service,
     /// Its ports at that pod.
     pub(crate) ports: Vec<wire::Port>,
+    udp_ports: Vec<wire::Port>,
 }
 
 /// The Services that select a pod, and those whose slices refer to it by name and UID. Sorted by name.
@@ -332,17 +342,25 @@ pub(crate) fn services_of_pod<'s>(
     }
 
     let with_ports = |(name, service): (&'s NamespacedName, &'s Service)| {
-        let ports = if service.selector.is_empty() {
-            let own = slices.iter().filter(|slice| *slice.service == *name.name);
-            own.flat_map(|slice| ports::slice_of_service(service, slice))
-                .collect()
+        let own = || slices.iter().filter(|slice| *slice.service == *name.name);
+        if service.selector.is_empty() {
+            BackedService {
+                name,
+                service,
+                ports: own()
+                    .flat_map(|slice| ports::slice_of_service(service, slice))
+                    .collect(),
+                udp_ports: own()
+                    .flat_map(|slice| ports::udp_of_slice(service, slice))
+                    .collect(),
+            }
         } else {
-            ports::service_at_pod(service, pod)
-        };
-        BackedService {
-            name,
-            service,
-            ports,
+            BackedService {
+                name,
+                service,
+                ports: ports::service_at_pod(service, pod),
+                udp_ports: ports::udp_at_pod(service, pod),
+            }
         }
     };
     backed.into_iter().map(with_ports).collect()

@@ -53,6 +53,7 @@ pub(crate) fn parse(route: &kinds::Object) -> Option<Attachment> {
         kinds::Object::GRPCRoute(route) => (&route.spec.parent_refs, &route.spec.hostnames[..]),
         kinds::Object::TLSRoute(route) => (&route.spec.parent_refs, &route.spec.hostnames[..]),
         kinds::Object::TCPRoute(route) => (&route.spec.parent_refs, &[][..]),
+        kinds::Object::UDPRoute(route) => (&route.spec.parent_refs, &[][..]),
         _ => return None,
     };
     let mut problems = Vec::new();

@@ -10,13 +10,28 @@ use crate::input::held_host::HeldHost;
 
 /// Whether two kinds of listener can share a port.
 pub(crate) fn is_compatible(a: Protocol, b: Protocol) -> bool {
-    let is_tls = |protocol| !matches!(protocol, Protocol::Http | Protocol::Tcp);
+    let is_tls = |protocol| !matches!(protocol, Protocol::Http | Protocol::Tcp | Protocol::Udp);
     a == b || (is_tls(a) && is_tls(b))
 }
 
 /// The ports and hostnames of listeners.
 #[derive(Debug, Default)]
-pub(crate) struct Claims(HashMap<u16, PortClaims>);
+pub(crate) struct Claims(HashMap<Port, PortClaims>);
+
+#[derive(Debug, PartialEq, Eq, Hash)]
+enum Port {
+    Tcp(u16),
+    Udp(u16),
+}
+
+impl Port {
+    fn new(number: u16, protocol: Option<Protocol>) -> Self {
+        match protocol {
+            Some(Protocol::Udp) => Self::Udp(number),
+            _ => Self::Tcp(number),
+        }
+    }
+}
 
 #[derive(Debug, Default)]
 struct PortClaims {
@@ -60,7 +75,7 @@ impl Claims {
 
     /// Adds one claim. A held host has no protocol.
     pub(crate) fn insert(&mut self, port: u16, hostname: &str, protocol: Option<Protocol>) {
-        let claims = self.0.entry(port).or_default();
+        let claims = self.0.entry(Port::new(port, protocol)).or_default();
         claims.protocols.extend(protocol);
         *claims.hostnames.entry(hostname.to_owned()).or_default() += 1;
     }
@@ -82,7 +97,7 @@ impl Claims {
         hostname: &str,
         protocol: Protocol,
     ) -> Option<Refusal> {
-        let claims = self.0.get(&port)?;
+        let claims = self.0.get(&Port::new(port, Some(protocol)))?;
         if !claims
             .protocols
             .iter()

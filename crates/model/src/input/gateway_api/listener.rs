@@ -258,7 +258,9 @@ fn usable_port(spec: &kinds::Listener) -> Option<u16> {
 /// The host that a refused listener keeps. `None` if that cannot be read, or if the listener is not for TCP.
 fn held_host(spec: &kinds::Listener) -> Option<HeldHost> {
     let hostname = match spec.hostname.as_deref().unwrap_or_default() {
-        "" if spec.tls.is_none() && protocol(spec, "").is_err() => return None,
+        "" if spec.tls.is_none() && matches!(protocol(spec, ""), Err(_) | Ok(Protocol::Udp)) => {
+            return None;
+        }
         "" => String::new(),
         name => parse_hostname(name.trim().trim_end_matches('.'))?,
     };
@@ -317,6 +319,7 @@ fn protocol(spec: &kinds::Listener, at: &str) -> Result<Protocol, Refusal> {
     match (spec.protocol.as_str(), mode.unwrap_or("Terminate")) {
         ("HTTP", _) => Ok(Protocol::Http),
         ("TCP", _) => Ok(Protocol::Tcp),
+        ("UDP", _) => Ok(Protocol::Udp),
         ("HTTPS", "Terminate") => Ok(Protocol::Https),
         ("TLS", "Terminate") => Ok(Protocol::TlsTerminate),
         ("TLS", "Passthrough") => Ok(Protocol::TlsPassthrough),
@@ -326,7 +329,7 @@ fn protocol(spec: &kinds::Listener, at: &str) -> Result<Protocol, Refusal> {
         )),
         (other, _) => Err(Refusal::new(
             "UnsupportedProtocol",
-            format!("{at}.protocol: {other:?} is none of HTTP, HTTPS, TLS and TCP"),
+            format!("{at}.protocol: {other:?} is none of HTTP, HTTPS, TLS, TCP and UDP"),
         )),
     }
 }
@@ -344,6 +347,8 @@ fn check(spec: &kinds::Listener, protocol: Protocol, at: &str) -> Result<(), Ref
         "hostname: is not a valid hostname"
     } else if hostname.is_some() && protocol == Protocol::Tcp {
         "hostname: must not be set with TCP"
+    } else if protocol == Protocol::Udp && (hostname.is_some() || tls.is_some()) {
+        "protocol: UDP allows neither hostname nor tls"
     } else if tls.is_some() && matches!(protocol, Protocol::Http | Protocol::Tcp) {
         "tls: must not be set with HTTP or TCP"
     } else if mode.is_none() {
@@ -368,6 +373,7 @@ fn route_kinds(
         Some(Protocol::TlsPassthrough) => (&[Kind::TLSRoute], &[]),
         Some(Protocol::TlsTerminate) => (&[Kind::TLSRoute], &[Kind::TCPRoute]),
         Some(Protocol::Tcp) => (&[Kind::TCPRoute], &[]),
+        Some(Protocol::Udp) => (&[Kind::UDPRoute], &[]),
         None => (&[], &[]),
     };
     if allowed.is_empty() {

@@ -30,8 +30,9 @@ pub struct GatewayReport {
     pub generation: Option<i64>,
     /// The service account of its pods.
     pub service_account: String,
-    /// The ports of its listeners and those of its ListenerSets.
+    /// The TCP ports of its listeners and those of its ListenerSets.
     pub ports: BTreeMap<u16, PortUse>,
+    pub udp_ports: std::collections::BTreeSet<u16>,
     /// `Accepted`, `ResolvedRefs`, and `InsecureFrontendValidationMode` if that applies.
     pub conditions: Vec<Condition>,
     /// The number of accepted ListenerSets.

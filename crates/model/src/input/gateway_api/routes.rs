@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Translates HTTPRoute, GRPCRoute, TLSRoute and TCPRoute into the shared [`Route`].
+//! Translates HTTPRoute, GRPCRoute, TLSRoute, TCPRoute and UDPRoute into the shared [`Route`].
 
 mod external_auth;
 pub(crate) mod filters;
@@ -10,7 +10,7 @@ mod l4;
 pub(crate) mod matching;
 mod policy;
 
-pub(crate) use self::l4::{tcp, tls};
+pub(crate) use self::l4::{tcp, tls, udp};
 use crate::input::route::{Route, rate_limit};
 
 /// Translates an HTTPRoute.

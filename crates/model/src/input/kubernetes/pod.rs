@@ -7,6 +7,7 @@ use std::sync::Arc;
 use k8s_openapi::api::core::v1 as core;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::linkerd::annotations::Annotations;
+use network_policy::{NamedPort, Protocol};
 
 use crate::input::istio::topology::{self, ProxyConfig};
 use crate::input::linkerd::workload::{self as linkerd_pod, LinkerdPod, Sidecar};
@@ -40,6 +41,10 @@ pub struct Pod {
     pub bypass: Option<Bypass>,
     /// Its declared TCP ports. Unnamed ports have an empty name.
     pub ports: Arc<[(String, u16)]>,
+    /// Its named ports of other protocols.
+    pub(crate) other_ports: Box<[NamedPort]>,
+    /// Whether it takes UDP in tunnels: the node agent captures that, or the pod terminates them itself and says so.
+    pub(crate) captures_udp: bool,
     /// The name of its Deployment or other owner.
     pub(crate) workload_name: Arc<str>,
     pub(crate) member: Option<Box<MemberName>>,
@@ -198,6 +203,9 @@ pub(crate) fn parse(pod: &core::Pod) -> Parsed<Pod> {
         tunnel,
         bypass: Bypass::parse(meta),
         ports: spec.map(declared_ports).unwrap_or_default().into(),
+        other_ports: spec.map(other_ports).unwrap_or_default(),
+        captures_udp: tunnel != Tunnel::None
+            && annotation(meta, wellknown::UDP_REDIRECTION) == Some("enabled"),
         workload_name: workload_name(pod, &labels).into(),
         labels: Arc::new(labels),
         member: spec.and_then(member_name),
@@ -281,20 +289,33 @@ pub(crate) fn tunnel(labels: &Labels, meta: &ObjectMeta) -> Tunnel {
     }
 }
 
-/// The TCP ports of the regular containers and of native sidecars (init containers with `restartPolicy: Always`).
-fn declared_ports(spec: &core::PodSpec) -> Vec<(String, u16)> {
+/// The ports of the regular containers and of native sidecars (init containers with `restartPolicy: Always`).
+fn container_ports(spec: &core::PodSpec) -> impl Iterator<Item = &core::ContainerPort> {
     let sidecars = spec
         .init_containers
         .iter()
         .flatten()
         .filter(|container| container.restart_policy.as_deref() == Some("Always"));
+    let containers = spec.containers.iter().chain(sidecars);
+    containers.flat_map(|container| container.ports.iter().flatten())
+}
+
+fn other_ports(spec: &core::PodSpec) -> Box<[NamedPort]> {
+    let named = container_ports(spec).filter_map(|port| {
+        Some(NamedPort {
+            protocol: Protocol::parse(port.protocol.as_deref()?)
+                .filter(|protocol| *protocol != Protocol::Tcp)?,
+            name: port.name.clone()?,
+            number: port.container_port.try_into().ok()?,
+        })
+    });
+    named.collect()
+}
+
+/// The TCP ports.
+fn declared_ports(spec: &core::PodSpec) -> Vec<(String, u16)> {
     let mut ports: Vec<(String, u16)> = Vec::new();
-    for port in spec
-        .containers
-        .iter()
-        .chain(sidecars)
-        .flat_map(|c| c.ports.iter().flatten())
-    {
+    for port in container_ports(spec) {
         let tcp = port
             .protocol
             .as_deref()

@@ -28,6 +28,8 @@ pub(crate) struct Service {
     pub is_headless: bool,
     /// Its ports, in order.
     pub ports: Vec<ServicePort>,
+    /// Its ports that are not TCP, including those that `ports` lacks because a TCP port has their number.
+    pub udp_ports: Vec<ServicePort>,
     /// Which address families it has.
     pub ip_families: IpFamilies,
     /// Which endpoints are preferred.
@@ -163,12 +165,19 @@ pub(crate) fn parse(service: &core::Service) -> Option<Parsed<Service>> {
     let labels = service.metadata.labels.clone().unwrap_or_default();
     let mut problems = Vec::new();
     let (distribution, distribution_explicit) = distribution(service, &spec);
+    let vips = vips(&spec, &mut problems);
+    let ports = ports(&spec, &mut problems);
     let value = Service {
         created: created(&service.metadata),
         selector: spec.selector.clone().unwrap_or_default(),
-        vips: vips(&spec, &mut problems),
+        vips,
         is_headless: spec.cluster_ip.as_deref() == Some("None"),
-        ports: ports(&spec, &mut problems),
+        udp_ports: ports
+            .iter()
+            .filter(|port| port.waypoint_protocol.is_none())
+            .cloned()
+            .collect(),
+        ports: with_distinct_numbers(ports),
         ip_families: families(&spec),
         distribution,
         distribution_explicit,
@@ -268,7 +277,11 @@ fn ports(spec: &core::ServiceSpec, problems: &mut Vec<Problem>) -> Vec<ServicePo
             },
         });
     }
-    // Proxies look up a port by its number alone, and handle only TCP.
+    ports
+}
+
+/// Proxies look up a port by its number alone, so TCP keeps a number that another protocol has too.
+fn with_distinct_numbers(mut ports: Vec<ServicePort>) -> Vec<ServicePort> {
     let tcp = ports.iter().filter(|port| port.waypoint_protocol.is_some());
     let tcp: Vec<u16> = tcp.map(|port| port.port).collect();
     ports.retain(|port| port.waypoint_protocol.is_some() || !tcp.contains(&port.port));

@@ -17,6 +17,7 @@ pub(crate) struct Slice {
     pub service: String,
     /// Name and number of each TCP port.
     pub ports: Vec<(String, u16)>,
+    pub udp_ports: Vec<(String, u16)>,
     /// The pods that the slice references. They are published as pod workloads.
     pub pods: Vec<PodRef>,
     /// Endpoints that are known by address only.
@@ -107,7 +108,8 @@ pub(crate) fn parse(slice: &discovery::EndpointSlice) -> Option<Parsed<Slice>> {
     }
     let value = Slice {
         service: service.to_owned(),
-        ports: ports(slice),
+        ports: ports(slice, "TCP"),
+        udp_ports: ports(slice, "UDP"),
         pods,
         endpoints,
         details: BTreeMap::new(),
@@ -131,14 +133,10 @@ pub(crate) fn details(slice: &discovery::EndpointSlice) -> BTreeMap<IpAddr, Deta
         .collect()
 }
 
-fn ports(slice: &discovery::EndpointSlice) -> Vec<(String, u16)> {
+fn ports(slice: &discovery::EndpointSlice, protocol: &str) -> Vec<(String, u16)> {
     let ports = slice.ports.iter().flatten();
     ports
-        .filter(|port| {
-            port.protocol
-                .as_deref()
-                .is_none_or(|protocol| protocol == "TCP")
-        })
+        .filter(|port| port.protocol.as_deref().unwrap_or("TCP") == protocol)
         .filter_map(|port| {
             let number = u16::try_from(port.port?).ok()?;
             Some((port.name.clone().unwrap_or_default(), number))

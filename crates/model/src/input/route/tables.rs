@@ -306,7 +306,7 @@ fn table(
                 backends: route.backends,
             }),
             Some(WireRoute::Tcp(route)) => table.tcp.push(route),
-            None => {}
+            Some(WireRoute::Udp(_)) | None => {}
         }
     }
     table
@@ -346,6 +346,14 @@ pub(crate) fn route(
             hostnames: hostnames.clone(),
             backends: route_resolver.l4_route_backends(route, backends),
         }),
+        Rules::Tcp(backends) if id.kind == kinds::Kind::UDPRoute => {
+            WireRoute::Udp(wire::UdpRoute {
+                namespace,
+                name,
+                created,
+                backends: route_resolver.l4_route_backends(route, backends),
+            })
+        }
         Rules::Tcp(backends) => WireRoute::Tcp(wire::TcpRoute {
             namespace,
             name,

@@ -148,6 +148,7 @@ fn adjust(message: &str, value: &mut Value) {
         }
         "waypoint.TlsRoute" => value["route"] = format!("TLSRoute {}", take_name(value)).into(),
         "waypoint.TcpRoute" => value["route"] = format!("TCPRoute {}", take_name(value)).into(),
+        "waypoint.UdpRoute" => value["route"] = format!("UDPRoute {}", take_name(value)).into(),
         "waypoint.DirectResponse" => {
             value["body"] = String::from_utf8_lossy(&bytes(&value["body"])).into();
         }

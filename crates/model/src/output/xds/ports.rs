@@ -62,8 +62,39 @@ pub(crate) fn entry_at_endpoint(ports: &[ServicePort], endpoint: &Endpoint) -> V
 
 /// The ports of an EndpointSlice endpoint, matched to the Service's ports by name.
 pub(crate) fn slice_of_service(service: &Service, slice: &Slice) -> Vec<wire::Port> {
-    let ports = slice.ports.iter().filter_map(|(name, number)| {
-        let port = service.ports.iter().find(|port| port.name == *name)?;
+    match_names(&service.ports, &slice.ports)
+}
+
+/// The UDP ports of an EndpointSlice endpoint.
+pub(crate) fn udp_of_slice(service: &Service, slice: &Slice) -> Vec<wire::Port> {
+    match_names(&service.udp_ports, &slice.udp_ports)
+}
+
+/// The UDP ports of a pod that backs a Service.
+pub(crate) fn udp_at_pod(service: &Service, pod: &Pod) -> Vec<wire::Port> {
+    map_ports(&service.udp_ports, |_, target| match target {
+        TargetPort::Number(number) => Some(*number),
+        TargetPort::Named(name) => Some(
+            pod.other_ports
+                .iter()
+                .find(|port| port.name == *name)?
+                .number,
+        ),
+    })
+}
+
+/// The UDP ports that an endpoint's list for all protocols lacks, if there are any.
+pub(crate) fn other_udp_ports(
+    mut ports: Vec<wire::Port>,
+    listed: &[wire::Port],
+) -> Option<wire::PortList> {
+    ports.retain(|port| !listed.contains(port));
+    (!ports.is_empty()).then_some(wire::PortList { ports })
+}
+
+fn match_names(ports: &[ServicePort], targets: &[(String, u16)]) -> Vec<wire::Port> {
+    let ports = targets.iter().filter_map(|(name, number)| {
+        let port = ports.iter().find(|port| port.name == *name)?;
         Some(pair(port.port, *number))
     });
     ports.collect()
@@ -225,6 +256,7 @@ mod tests {
     #[test]
     fn slice_ports_are_matched_to_service_ports_by_name() {
         let slice = Slice {
+            udp_ports: Vec::new(),
             service: "s".into(),
             ports: vec![("a".into(), 8080), ("b".into(), 8081)],
             pods: Vec::new(),

@@ -127,6 +127,7 @@ pub(crate) fn slice_endpoint(mesh: &Mesh, input: SliceInput<'_>) -> wire::Worklo
     } = input;
     let service_name = NamespacedName::new(slice_name.namespace.clone(), slice.service.as_str());
     let ports = ports::slice_of_service(service, slice);
+    let udp_ports = ports::other_udp_ports(ports::udp_of_slice(service, slice), &ports);
     wire::Workload {
         uid: slice_endpoint_uid(mesh, slice_name, endpoint),
         name: slice_name.name.to_string(),
@@ -135,6 +136,10 @@ pub(crate) fn slice_endpoint(mesh: &Mesh, input: SliceInput<'_>) -> wire::Worklo
         network: network.to_owned(),
         trust_domain: mesh.wire_trust_domain(),
         workload_type: wire::WorkloadType::Pod.into(),
+        udp_services: udp_ports
+            .into_iter()
+            .map(|list| (service_key(mesh, &service_name), list))
+            .collect(),
         services: by_name(vec![(service_key(mesh, &service_name), ports)]),
         status: status(endpoint.health),
         cluster_id: mesh.cluster_id.clone(),

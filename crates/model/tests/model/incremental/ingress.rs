@@ -86,13 +86,14 @@ fn route() -> impl Strategy<Value = Object> {
         .prop_map(|(name, kind, section)| with(with(name, "kind", kind), "sectionName", section));
     let parents = prop::collection::vec(parent, 0..4);
     let hostnames = prop::collection::vec(one_of(&["a.com", "*.com", "b.org"]), 0..2);
-    (reference(), parents, hostnames, reference(), 0..4).prop_map(
+    (reference(), parents, hostnames, reference(), 0..5).prop_map(
         |(metadata, parents, hostnames, backend, kind)| {
             let rules = json!([{"backendRefs": [with(backend, "port", 80)]}]);
             let route = json!({"metadata": metadata, "spec": {"parentRefs": parents, "hostnames": hostnames, "rules": rules}});
             match kind {
                 0 => object::<kinds::TLSRoute>(route),
                 1 => object::<kinds::TCPRoute>(route),
+                2 => object::<kinds::UDPRoute>(route),
                 _ => object::<kinds::HTTPRoute>(route),
             }
         },

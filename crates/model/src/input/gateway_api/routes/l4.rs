@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Translates a TLSRoute or TCPRoute. Each has one rule, which routes whole connections.
+//! Translates a TLSRoute, TCPRoute or UDPRoute. Each has one rule, which routes whole connections or flows.
 
 use std::sync::Arc;
 
@@ -9,7 +9,7 @@ use super::filters::{FilterContext, PrefixMatch};
 use super::http::backends;
 use crate::input::gateway_api::listener::parse_hostname;
 use crate::input::route::{Backend, Route, RouteErrors, Rules, reference};
-use crate::object::{created, namespace_of};
+use crate::object::{Problem, created, namespace_of};
 
 /// The maximum number of hostnames of a TLSRoute.
 const MAX_HOSTNAMES: usize = 1024;
@@ -40,6 +40,26 @@ pub(crate) fn tcp(route: &kinds::TCPRoute) -> Route {
         errors,
         Rules::Tcp,
     )
+}
+
+/// Parses a UDPRoute. UDP passes no waypoint, so a parent that is a service is only reported.
+pub(crate) fn udp(route: &kinds::UDPRoute, problems: &mut Vec<Problem>) -> Route {
+    let errors = RouteErrors::default();
+    let mut parsed = parse(
+        Kind::UDPRoute,
+        &route.metadata,
+        &route.spec,
+        errors,
+        Rules::Tcp,
+    );
+    for parent in parsed.parents.drain(..) {
+        let reason = format!(
+            "only a Gateway serves a UDPRoute, so it has no effect on {}",
+            parent.object.name()
+        );
+        problems.push(Problem::new("spec.parentRefs", reason));
+    }
+    parsed
 }
 
 fn parse(

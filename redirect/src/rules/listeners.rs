@@ -1,31 +1,37 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Detects a listener on the DNS capture port in the calling thread's network namespace. Reads the kernel's socket
+//! Detects ztunnel's optional listeners in the calling thread's network namespace. Reads the kernel's socket
 //! tables, so no query is sent.
 
 use std::io;
 
-use capture::contract::DNS_PORT;
+use capture::contract::{DNS_PORT, INBOUND_PLAINTEXT_PORT, OUTBOUND_PORT, UDP_REPLY_PORT};
 
 /// From linux/tcp_states.h. An unconnected UDP socket is in the state CLOSE.
 const CLOSE: &str = "07";
 const LISTEN: &str = "0A";
 
-/// Whether there is both a UDP and a TCP listener.
-pub(crate) fn is_listening() -> io::Result<bool> {
-    let has_any = |kind: &str, state| -> io::Result<bool> {
-        for family in ["", "6"] {
-            let path = format!("/proc/thread-self/net/{kind}{family}");
-            match std::fs::read_to_string(&path) {
-                Ok(text) if has_socket(&text, DNS_PORT, state) => return Ok(true),
-                Ok(_) => {}
-                // IPv6 is compiled out or switched off.
-                Err(cause) if cause.kind() == io::ErrorKind::NotFound && family == "6" => {}
-                Err(cause) => return Err(cause),
-            }
-        }
-        Ok(false)
-    };
-    Ok(has_any("udp", CLOSE)? && has_any("tcp", LISTEN)?)
+/// Whether the DNS port has both a UDP and a TCP listener.
+pub(crate) fn has_dns() -> io::Result<bool> {
+    Ok(has_socket(&sockets("udp")?, DNS_PORT, CLOSE)
+        && has_socket(&sockets("tcp")?, DNS_PORT, LISTEN))
+}
+
+/// Whether all ports for captured UDP have a socket.
+pub(crate) fn has_udp() -> io::Result<bool> {
+    let table = sockets("udp")?;
+    Ok([OUTBOUND_PORT, INBOUND_PLAINTEXT_PORT, UDP_REPLY_PORT]
+        .iter()
+        .all(|port| has_socket(&table, *port, CLOSE)))
+}
+
+/// The tables of both address families.
+fn sockets(kind: &str) -> io::Result<String> {
+    let read = |family| std::fs::read_to_string(format!("/proc/thread-self/net/{kind}{family}"));
+    match read("6") {
+        // IPv6 is compiled out or switched off.
+        Err(cause) if cause.kind() == io::ErrorKind::NotFound => read(""),
+        ipv6 => Ok(read("")? + &ipv6?),
+    }
 }
 
 /// Lines are `sl local_address rem_address st …`, addresses `ADDRESS:PORT`, all in hexadecimal.

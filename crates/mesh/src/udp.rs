@@ -1,0 +1,98 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The endpoints of a service's UDP port, and the choice among them.
+
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
+
+use crate::balance::{self, PortRule, locality_rank};
+use crate::endpoint_health::Endpoint;
+use crate::hash::{self, Key};
+use crate::service::{HealthPolicy, Mode, Service};
+use crate::store::Store;
+use crate::workload::{HealthStatus, Workload};
+
+#[derive(Debug, Clone, Copy)]
+pub struct UdpEndpoint<'s> {
+    /// For an endpoint that only lists a pod's address, that pod.
+    pub workload: &'s Arc<Workload>,
+    pub address: SocketAddr,
+    /// Whether it is ready, and the service's traffic policy lets this client use it.
+    pub is_eligible: bool,
+}
+
+/// The endpoints in the client's cluster and network that have an address, preferably of the family of `dialled`.
+pub fn endpoints<'s>(
+    store: &'s Store,
+    service: &Service,
+    source: &Workload,
+    dialled: SocketAddr,
+) -> Vec<UdpEndpoint<'s>> {
+    let balancer = &service.load_balancer;
+    let scopes = &balancer.routing_preferences;
+    let local = store.endpoints(service).iter().filter(|listed| {
+        listed.network == source.network && listed.cluster_id == source.cluster_id
+    });
+    let found = local.filter_map(|listed| {
+        let ip = *listed
+            .addresses
+            .iter()
+            .min_by_key(|ip| ip.is_ipv4() != dialled.is_ipv4())?;
+        let is_ready = listed.status == HealthStatus::Healthy
+            || balancer.health_policy == HealthPolicy::AllowAll;
+        Some(UdpEndpoint {
+            workload: store
+                .visible_workload(&source.network, ip, Some(&source.namespace))
+                .filter(|_| listed.is_declared())
+                .unwrap_or(listed),
+            address: SocketAddr::new(ip, target_port(service, listed, dialled.port())?),
+            is_eligible: is_ready
+                && (balancer.mode != Mode::Strict
+                    || locality_rank(scopes, source, listed) == scopes.len()),
+        })
+    });
+    found.collect()
+}
+
+fn target_port(service: &Service, workload: &Workload, port: u16) -> Option<u16> {
+    let mut listed = workload
+        .udp_services
+        .iter()
+        .filter(|listed| listed.service.hostname == service.hostname);
+    listed
+        .find_map(|listed| listed.ports.target(port))
+        .or_else(|| balance::target_port(service, workload, port, PortRule::Defined))
+}
+
+/// Picks by a hash of the client, so that a flow keeps its endpoint even if a proxy forgets it.
+pub fn pick<'s>(
+    mut endpoints: Vec<UdpEndpoint<'s>>,
+    service: &Service,
+    source: &Workload,
+    client: SocketAddr,
+) -> Option<UdpEndpoint<'s>> {
+    endpoints.retain(|endpoint| endpoint.is_eligible);
+    let balancer = &service.load_balancer;
+    if balancer.mode == Mode::Failover {
+        let rank = |endpoint: &UdpEndpoint<'_>| {
+            locality_rank(&balancer.routing_preferences, source, endpoint.workload)
+        };
+        let highest = endpoints.iter().map(rank).max();
+        endpoints.retain(|endpoint| Some(rank(endpoint)) == highest);
+    }
+
+    let mut key = match client.ip() {
+        IpAddr::V4(ip) => ip.octets().to_vec(),
+        IpAddr::V6(ip) => ip.octets().to_vec(),
+    };
+    if !balancer.client_ip_affinity {
+        key.extend(client.port().to_be_bytes());
+    }
+    let names = Vec::from_iter(endpoints.iter().map(|endpoint| Endpoint {
+        workload: endpoint.workload.uid.clone(),
+        port: endpoint.address.port(),
+    }));
+    let weights = endpoints
+        .iter()
+        .map(|endpoint| endpoint.workload.capacity.into());
+    hash::choose(Key::new(&key), names.iter().zip(weights)).map(|index| endpoints[index])
+}

@@ -1,0 +1,81 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The agent enforces NetworkPolicy. Unless it is set to let tunnels pass, it stands for another project's CNI here.
+
+use std::net::{SocketAddr, TcpStream};
+use std::time::Duration;
+
+use anyhow::{Result, ensure};
+use e2e::topology::Node;
+use serde_json::json;
+
+use crate::cli::ambient;
+use crate::fixture::{MeshLab, wait};
+
+/// Whether a handshake completes. A denied one gets no response.
+fn connects(lab: &MeshLab, from: &str, to: SocketAddr) -> Result<bool> {
+    let connect = || TcpStream::connect_timeout(&to, Duration::from_millis(500)).is_ok();
+    Ok(lab.netns(from)?.enter(connect)?)
+}
+
+fn policy(namespace: &str, name: &str, spec: &str) -> String {
+    format!(
+        "{{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {{name: {name}, namespace: {namespace}}}, spec: {spec}}}"
+    )
+}
+
+#[test]
+fn a_new_pod_is_never_open_and_its_denials_name_the_policy() -> Result<()> {
+    let closed = policy(
+        "outside",
+        "closed",
+        "{podSelector: {matchLabels: {tier: closed}}}",
+    );
+    let lab = MeshLab::start("cluster-pool", &[], &[], &closed)?;
+    let open = lab.run_pod("outside/open", Node::B, &json!({}))?;
+    wait("the nodes are connected", || {
+        ensure!(connects(&lab, "outside/legacy", (open.v4, 9000).into())?);
+        Ok(())
+    })?;
+
+    for number in 0..3 {
+        let name = format!("outside/closed-{number}");
+        let addresses = lab.run_pod(&name, Node::B, &json!({"labels": {"tier": "closed"}}))?;
+        for ip in addresses.both() {
+            assert!(
+                !connects(&lab, "outside/legacy", (ip, 9000).into())?,
+                "{name}"
+            );
+        }
+    }
+    lab.wait_for_log("ipam-agent-b", &["outside/closed"])
+}
+
+#[test]
+fn generated_policies_open_the_tunnel_and_no_other_port() -> Result<()> {
+    let rules = "{podSelector: {matchLabels: {app: web}}, ingress: [{from: [{podSelector: {matchLabels: {app: client}}}], ports: [{port: 9000}]}]}";
+    let lab = MeshLab::start("cluster-pool", &[], &[], &policy("shop", "web", rules))?;
+    let [echo, http] = [9000, 8080].map(|port| lab.v4("shop/web-b", port).unwrap().to_string());
+    assert!(!connects(
+        &lab,
+        "outside/legacy",
+        lab.v4("shop/web-b", 15008)?
+    )?);
+
+    let (code, output) = ambient(&lab, "network-policy generate")?;
+    assert!(code != 0 && output.is_empty(), "{output}");
+
+    lab.enforce_network_policy()?;
+    lab.wait_for_network_policy("shop/web")?;
+    let (code, generated) = ambient(&lab, "network-policy generate")?;
+    assert_eq!(code, 0);
+    lab.apply(&generated)?;
+
+    wait("the allowed client connects", || {
+        ensure!(lab.traffic("shop/client", &["echo", &echo])?.is_done());
+        Ok(())
+    })?;
+    lab.require_denied("shop/client", &["get", &http])?;
+    lab.require_denied("shop/stranger", &["echo", &echo])?;
+    assert!(!connects(&lab, "outside/legacy", echo.parse()?)?);
+    Ok(())
+}

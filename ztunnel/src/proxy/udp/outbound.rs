@@ -1,0 +1,235 @@
+// SPDX-License-Identifier: Apache-2.0
+//! A UDP flow that the pod's application begins: routed, authorized, and then tunnelled or passed on unchanged.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use capture::contract::INBOUND_HBONE_PORT;
+use capture::udp::Envelope;
+use hbone::PoolKey;
+use hbone::datagrams::{self, FlowError};
+use hbone::wire::{ConnectRequest, Forwarded, Payload};
+use mesh::balance::server_identities;
+use mesh::{Store, Workload};
+use network_policy::Protocol;
+use proxy_core::telemetry::baggage;
+
+use super::Origin;
+use super::flows::{Ends, Entry};
+use crate::failure::Failure;
+use crate::proxy::connections::{
+    CONNECT_UDP, ConnectionView, RequestedDestination, TrackedConnection, UDP,
+};
+use crate::proxy::context::PodContext;
+use crate::proxy::network_policies::{CheckedFlow, denied};
+use crate::proxy::outbound::{PodDialer, labels};
+use crate::route::required_keys::RequiredKeys;
+use crate::route::udp::{UdpInput, UdpRoute};
+use crate::telemetry::{
+    ConnectionInfo, ConnectionLabels, ConnectionRecord, PeerLabels, Reporter, Security,
+};
+
+/// Serves a flow whose first datagram has this origin and envelope.
+pub(super) async fn serve(pod: Arc<PodContext>, entry: Entry, origin: Origin, first: Envelope) {
+    let flow = match entry
+        .unless_evicted(Box::pin(OutboundFlow::route(&pod, &entry)))
+        .await
+    {
+        Some(Ok(flow)) => flow,
+        Some(Err(failure)) => {
+            pod.record_udp_rejection(Reporter::Source, first, &failure);
+            return entry.block().await;
+        }
+        None => return,
+    };
+    // Its client, such as a gateway, cannot be reached by a tunnel, and expects no plaintext.
+    if origin == Origin::Reply && flow.route.endpoint.is_none() {
+        return entry.block().await;
+    }
+
+    let (record, tracked) = flow.open();
+    let result = flow.run(first, &record, tracked).await;
+    let has_failed = result.is_err();
+    record.close(result);
+    if has_failed {
+        entry.block().await;
+    }
+}
+
+struct OutboundFlow<'a> {
+    pod: &'a Arc<PodContext>,
+    entry: &'a Entry,
+    source: Arc<Workload>,
+    route: UdpRoute,
+}
+
+impl<'a> OutboundFlow<'a> {
+    async fn route(pod: &'a Arc<PodContext>, entry: &'a Entry) -> Result<Self, Failure> {
+        let Ends { local, remote } = entry.ends;
+        let shared = &pod.shared;
+        let source = pod.workload_for_outbound(local.ip(), remote).await?;
+        if let Some(on_demand) = &shared.on_demand {
+            on_demand
+                .fetch(&shared.mesh, |store| required_keys(store, &source, remote))
+                .await?;
+        }
+
+        let route = input(&source, entry).route(&shared.mesh.read())?;
+        *entry.endpoint.lock() = route.endpoint;
+        Ok(Self {
+            pod,
+            entry,
+            source,
+            route,
+        })
+    }
+
+    fn open(&self) -> (ConnectionRecord, TrackedConnection) {
+        let Self { pod, route, .. } = self;
+        let Ends { local, remote } = self.entry.ends;
+        let (next_hop, security, protocol) = match route.endpoint {
+            Some(endpoint) => (
+                SocketAddr::new(endpoint.ip(), INBOUND_HBONE_PORT),
+                Security::MutualTls,
+                CONNECT_UDP,
+            ),
+            None => (remote, Security::Unknown, UDP),
+        };
+        let peer = route
+            .workload
+            .as_deref()
+            .map(PeerLabels::with_identity_of)
+            .unwrap_or_default();
+        let info = ConnectionInfo {
+            labels: ConnectionLabels {
+                protocol: Protocol::Udp,
+                ..labels(&self.source, peer, route.service.as_deref(), security)
+            },
+            source: local,
+            destination: next_hop,
+            authority: route.endpoint.map(Into::into),
+        };
+        let view = ConnectionView {
+            src: local,
+            original_dst: Some(RequestedDestination::Address(remote)),
+            actual_dst: next_hop,
+            protocol,
+            verdict: None,
+        };
+        (
+            pod.shared.recorder.open(pod.home, info),
+            pod.connections.track(pod.home, None, view),
+        )
+    }
+
+    async fn run(
+        &self,
+        first: Envelope,
+        record: &ConnectionRecord,
+        mut tracked: TrackedConnection,
+    ) -> Result<(), Failure> {
+        let Self { entry, route, .. } = self;
+        let mesh = &self.pod.shared.mesh;
+        {
+            let store = mesh.read();
+            if let Some(flow) = input(&self.source, entry).policy_flow(&store, route) {
+                CheckedFlow::outbound(flow)
+                    .admit(&store, &tracked)
+                    .map_err(denied)?;
+            }
+        }
+
+        let work = async {
+            let Some((endpoint, workload)) = route.endpoint.zip(route.workload.as_deref()) else {
+                return entry.pass(first, record.meter()).await;
+            };
+            entry.start_metering(record.meter());
+            self.tunnel(endpoint, workload).await
+        };
+        let mut generation = 0;
+        entry
+            .supervise(&mut tracked, || self.is_current(&mut generation), work)
+            .await
+    }
+
+    /// Whether the flow would still go the same way. No datagram tells that an endpoint has left, or has begun to take tunnels.
+    fn is_current(&self, checked_generation: &mut u64) -> bool {
+        let shared = &self.pod.shared;
+        if let Some(on_demand) = &shared.on_demand
+            && !on_demand.prefetch(&shared.mesh, |store| {
+                required_keys(store, &self.source, self.entry.ends.remote)
+            })
+        {
+            return true;
+        }
+
+        let store = shared.mesh.read();
+        std::mem::replace(checked_generation, store.generation()) == store.generation()
+            || input(&self.source, self.entry)
+                .route(&store)
+                .is_ok_and(|route| route.endpoint == self.route.endpoint)
+    }
+
+    async fn tunnel(&self, endpoint: SocketAddr, workload: &Workload) -> Result<(), Failure> {
+        let Self {
+            pod,
+            entry,
+            source,
+            route,
+        } = self;
+        entry.peer.get_or_init(|| workload.identity.clone());
+        let key = PoolKey {
+            source: source.identity.clone(),
+            destination: server_identities(workload, route.service.as_deref()),
+            address: SocketAddr::new(endpoint.ip(), INBOUND_HBONE_PORT),
+            source_ip: entry.ends.local.ip(),
+        };
+        let open = || async {
+            let request = ConnectRequest {
+                payload: Payload::Udp,
+                baggage: Some(baggage(source)),
+                forwarded: Some(Forwarded {
+                    source: Some(entry.ends.local),
+                    host: route
+                        .service
+                        .as_ref()
+                        .map(|service| service.hostname.to_string()),
+                }),
+                ..ConnectRequest::new(endpoint.into())
+            };
+            let (stream, _) = pod
+                .pool(pod.home)
+                .open(&key, &PodDialer(pod, pod.home), request)
+                .await?;
+            Ok(stream)
+        };
+
+        let ended = datagrams::connect(open, &entry.queue, &entry.finish, |payloads| {
+            entry.deliver(payloads)
+        })
+        .await;
+        ended.map_err(|error| match error {
+            FlowError::Open(error) => Failure::Tunnel(error),
+            FlowError::Stream(error) => Failure::Relay(error.to_string()),
+        })
+    }
+}
+
+fn input<'a>(source: &'a Workload, entry: &Entry) -> UdpInput<'a> {
+    UdpInput {
+        source,
+        client: entry.ends.local,
+        destination: entry.ends.remote,
+        endpoint: *entry.endpoint.lock(),
+    }
+}
+
+pub(super) fn required_keys(
+    store: &Store,
+    source: &Workload,
+    destination: SocketAddr,
+) -> RequiredKeys {
+    let mut keys = RequiredKeys::default();
+    keys.add_address(store, &source.network, destination.ip());
+    keys
+}
