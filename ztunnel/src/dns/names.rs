@@ -118,9 +118,7 @@ fn find<'a>(
 ) -> Option<ServiceMatch<'a>> {
     let exact = |name: &str| {
         let service = by_host(store, domains, client, name)?;
-        let is_assigned = service.entry.is_none() && is_kubernetes_service(domains, service);
-        (is_assigned || *service.namespace == *client.namespace)
-            .then_some((service, MatchKind::Exact))
+        is_trusted(domains, client, service).then_some((service, MatchKind::Exact))
     };
     let any = |name: &str| by_name(store, domains, client, name);
     let member = || {
@@ -173,10 +171,18 @@ fn search<'a>(
     ];
     search_domains
         .iter()
-        .filter_map(|domain| host.strip_suffix(domain.as_str()))
-        .filter(|stripped| !stripped.is_empty())
-        .find_map(|stripped| {
+        .enumerate()
+        .filter_map(|(position, domain)| Some((position, host.strip_suffix(domain.as_str())?)))
+        .filter(|(_, stripped)| !stripped.is_empty())
+        .find_map(|(position, stripped)| {
             let (service, kind) = with_expansions(domains, client, stripped, lookup)?;
+            // Stripping only saves queries: after NXDOMAIN, the client asks for the name itself. With a later domain,
+            // the rest may end in a label of the search path that the application never wrote.
+            if !is_trusted(domains, client, service)
+                && (position > 0 || may_be_external_name(stripped, kind))
+            {
+                return None;
+            }
             Some(ServiceMatch {
                 service,
                 alias_of: match kind {
@@ -187,6 +193,22 @@ fn search<'a>(
                 members: None,
             })
         })
+}
+
+/// Whether Kubernetes or the client's own namespace has given a service its name.
+fn is_trusted(domains: &Domains, client: Client<'_>, service: &Service) -> bool {
+    *service.namespace == *client.namespace
+        || (service.entry.is_none() && is_kubernetes_service(domains, service))
+}
+
+/// Whether a name may be a short form of an ExternalName Service, which proxies do not know. The control plane hides the
+/// entries whose exact host is such a form with a namespace.
+fn may_be_external_name(name: &str, kind: MatchKind) -> bool {
+    let labels = name.strip_suffix(".svc").unwrap_or(name).split('.').count();
+    match kind {
+        MatchKind::Exact => !name.contains('.'),
+        MatchKind::Wildcard => labels <= 2,
+    }
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

@@ -422,3 +422,37 @@ fn a_service_entry_of_another_namespace_cannot_shadow_a_service_or_pod() {
         }
     }
 }
+
+#[test]
+fn an_entry_of_another_namespace_answers_for_no_name_that_the_search_path_completes() {
+    const CLAIMED: &str = "192.0.2.1";
+    for (host, query, expected) in [
+        // An ExternalName Service may have these names.
+        ("db", "db.shop.svc.cluster.local", "forward"),
+        ("*.shop", "db.shop.svc.cluster.local", "forward"),
+        ("*.shop", "db.shop.shop.svc.cluster.local", "forward"),
+        ("*.svc", "db.shop.svc.shop.svc.cluster.local", "forward"),
+        // The application asked for `api.example.com`.
+        (
+            "*.shop",
+            "api.example.com.shop.svc.cluster.local",
+            "forward",
+        ),
+        ("*.svc", "api.example.com.shop.svc.cluster.local", "forward"),
+        ("db", "db", CLAIMED),
+        ("*.shop", "example.shop", CLAIMED),
+        ("*.shop", "www.example.shop.shop.svc.cluster.local", CLAIMED),
+        (
+            "example.com",
+            "example.com.shop.svc.cluster.local",
+            "192.0.2.1 alias of 2",
+        ),
+    ] {
+        let store = store(vec![Service {
+            entry: Some(Box::default()),
+            ..service("acme", host, &[CLAIMED])
+        }]);
+        let answer = resolve(&store, CLIENT, query, RecordType::A);
+        assert_eq!(answer, expected, "{host}, {query}");
+    }
+}

@@ -160,6 +160,18 @@ pub(super) fn policy_bytes(state: &State, target: &TargetKey) -> usize {
     RequestPolicies::of_targets(state, std::slice::from_ref(target)).bytes(state)
 }
 
+/// The other ServiceEntries that list a host of an entry. They lose the host, but their policies still guard it.
+pub(super) fn newer_claimants(state: &State, owner: &ParentKey, host: &str) -> Vec<TargetKey> {
+    let ParentKey::ServiceEntry(owner) = owner else {
+        return Vec::new();
+    };
+    let claimants = state.workloads.entries.claimants_in(host, &owner.namespace);
+    claimants
+        .filter(|(name, _)| *name != owner)
+        .map(|(name, _)| ParentKey::ServiceEntry(name.clone()).target())
+        .collect()
+}
+
 /// The policies for calls to a backend, if a waypoint other than `caller` serves it.
 pub(super) fn backend_policies(
     state: &State,

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The configuration of a service at its waypoints: routes, policies, telemetry and plugins.
 
-use super::backend_policies::{BackendPolicies, backend_policies};
+use super::backend_policies::{BackendPolicies, backend_policies, newer_claimants};
 use super::backends::WaypointResolver;
 use super::siblings::routes_for;
 use super::virtual_service::virtual_services_for;
@@ -86,8 +86,10 @@ pub(crate) fn waypoint_resources(
     let routes = admitted.filter(routes);
     let profiles = admitted.filter(profiles);
 
-    let policies = RequestPolicies::of_targets(state, &[parent.target()]);
     let resources = service.hosts.iter().flat_map(|hostname| {
+        let mut targets = vec![parent.target()];
+        targets.extend(newer_claimants(state, parent, hostname));
+        let policies = RequestPolicies::of_targets(state, &targets);
         let routed_host = mirrored_host.as_deref().unwrap_or(hostname);
         let virtual_services =
             admitted.filter(virtual_services_for(state, routed_host, namespace, binding));

@@ -11,7 +11,7 @@ use prost::Message as _;
 use proto::waypoint as wire;
 
 use super::admission::{Admission, Bytes, Place, RouteCopies, RouteGroup};
-use super::backend_policies::{BackendPolicies, policy_bytes};
+use super::backend_policies::{BackendPolicies, newer_claimants, policy_bytes};
 use super::destination_rule::DestinationPort;
 use super::waypoint::WaypointService;
 use crate::index::budget::{Charges, Item, Part, PartKind};
@@ -80,13 +80,18 @@ pub(super) fn admit_service(
     let mut item = Item::new(object_of(service.parent), service.created, place).after_object();
     let target = service.parent.target();
     let policies = policy_bytes(state, &target);
+    let hosts = service.hosts.iter();
+    let claimants = hosts.flat_map(|host| newer_claimants(state, service.parent, host));
+    let claimant_policies: usize = claimants.map(|other| policy_bytes(state, &other)).sum();
     for waypoint in service.binding.gateways() {
         let settings = wire::Service {
             telemetry: telemetry_for(state, waypoint, Some(&target)),
             plugins: plugins_at_waypoint(state, Some(&target), waypoint).references,
             ..wire::Service::default()
         };
-        bytes += (policies + settings.encoded_len()) * service.hosts.len() + port_bytes;
+        bytes += (policies + settings.encoded_len()) * service.hosts.len()
+            + claimant_policies
+            + port_bytes;
 
         // The waypoint's namespace has DestinationRules, telemetry and plugins for the service.
         item = item.used_by(&waypoint.namespace);

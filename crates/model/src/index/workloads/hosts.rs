@@ -37,12 +37,16 @@ pub(crate) fn host_visibility(state: &State, namespace: &str, host: &str) -> Vis
     }
 }
 
-/// The ExternalName Service with this hostname, unless the namespace may redefine it for others.
+/// The ExternalName Service with this hostname, or with this short form of it, unless the namespace may redefine it for others.
 pub(crate) fn foreign_alias(state: &State, namespace: &str, host: &str) -> Option<NamespacedName> {
-    let name = state.mesh().parse_hostname(host)?;
+    let name = state.mesh().parse_hostname(host).or_else(|| {
+        let (name, namespace) = host.strip_suffix(".svc").unwrap_or(host).split_once('.')?;
+        (!namespace.contains('.')).then(|| NamespacedName::new(namespace, name))
+    })?;
     let is_foreign =
         *name.namespace != *namespace && !state.settings.consent().is_operator(namespace);
-    (is_foreign && state.workloads.services.is_alias(host)).then_some(name)
+    let hostname = state.mesh().hostname(&name.namespace, &name.name);
+    (is_foreign && state.workloads.services.is_alias(&hostname)).then_some(name)
 }
 
 /// Whether clients of all namespaces see an entry.

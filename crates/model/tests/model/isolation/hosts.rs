@@ -72,6 +72,58 @@ fn the_name_of_an_external_name_service_belongs_to_its_namespace() {
 }
 
 #[test]
+fn the_short_names_of_an_external_name_service_belong_to_its_namespace() {
+    let alias = "{apiVersion: v1, kind: Service, metadata: {name: db, namespace: shop}, spec: {type: ExternalName, externalName: db.example}}";
+    for (host, expected) in [
+        ("db.shop", None),
+        ("db.shop.svc", None),
+        ("db.bank", Some("acme")),
+    ] {
+        let cluster = with_newer_entry(alias, "name: db", host);
+        assert_eq!(owner(&cluster, host, "shop").as_deref(), expected, "{host}");
+    }
+}
+
+#[test]
+fn the_policies_of_an_entry_apply_to_a_host_that_an_older_entry_owns() {
+    let entry = |name: &str, year: u16, hosts: &str| {
+        format!(
+            "---
+apiVersion: networking.istio.io/v1
+kind: ServiceEntry
+metadata: {{name: {name}, namespace: acme, labels: {{istio.io/use-waypoint: wp}}, creationTimestamp: '{year}-01-01T00:00:00Z'}}
+spec: {{hosts: [{hosts}], resolution: DNS, ports: [{{name: http, number: 80, protocol: HTTP}}]}}
+"
+        )
+    };
+    let cluster = Cluster::of(&format!(
+        "
+apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {{name: wp, namespace: acme}}
+spec: {{gatewayClassName: istio-waypoint, listeners: [{{name: mesh, port: 15008, protocol: HBONE}}]}}
+status: {{addresses: [{{type: IPAddress, value: 10.96.0.9}}]}}
+---
+apiVersion: security.istio.io/v1
+kind: AuthorizationPolicy
+metadata: {{name: no-admin, namespace: acme}}
+spec: {{targetRefs: [{{group: networking.istio.io, kind: ServiceEntry, name: b}}], action: DENY, rules: [{{to: [{{operation: {{paths: [/admin]}}}}]}}]}}
+{}{}",
+        entry("a", 2020, "a.example, b.example"),
+        entry("b", 2021, "b.example")
+    ));
+
+    let services = cluster.decoded::<wire::Service>(ResourceType::WaypointService);
+    let mut policies = Vec::from_iter(
+        services
+            .iter()
+            .map(|service| (&*service.hostname, service.policies.len())),
+    );
+    policies.sort_unstable();
+    assert_eq!(policies, [("a.example", 0), ("b.example", 1)]);
+}
+
+#[test]
 fn an_older_entry_keeps_its_host_for_the_namespaces_that_it_is_exported_to() {
     const HOST: &str = "api.partner.example";
     let older = "
