@@ -6,6 +6,7 @@
 //! require resending workloads.
 
 use std::cmp::Reverse;
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -17,14 +18,16 @@ use crate::address::NamespacedHostname;
 use crate::service::Service;
 use crate::workload::Workload;
 
+type ByAddress = HashMap<IpAddr, Vec<Arc<Service>>>;
+
 #[derive(Debug, Default)]
 pub(super) struct ServiceIndex {
     /// By host name, then ordered by namespace.
     hosts: HashMap<Arc<str>, Vec<HostEntry>>,
     /// By network, then address. Each list is ordered by namespace and host.
-    vips: HashMap<Arc<str>, HashMap<IpAddr, Vec<Arc<Service>>>>,
-    /// By network; ordered by namespace and host.
-    ranges: HashMap<Arc<str>, Vec<(IpNet, Arc<Service>)>>,
+    vips: HashMap<Arc<str>, ByAddress>,
+    /// By network, then prefix length, then first address. Each list is ordered by namespace and host.
+    ranges: HashMap<Arc<str>, BTreeMap<u8, ByAddress>>,
 }
 
 /// The service and endpoints of a hostname in one namespace.
@@ -53,10 +56,8 @@ impl ServiceIndex {
         }
         for range in &service.cidr_vips {
             let ranges = self.ranges.entry(range.network.clone()).or_default();
-            let index = ranges.partition_point(|(cidr, other)| {
-                (sort_key(other), cidr) < (sort_key(service), &range.cidr)
-            });
-            ranges.insert(index, (range.cidr, service.clone()));
+            let of_length = ranges.entry(range.cidr.prefix_len()).or_default();
+            insert_service(of_length.entry(range.cidr.network()).or_default(), service);
         }
     }
 
@@ -68,22 +69,23 @@ impl ServiceIndex {
             let Some(network) = self.vips.get_mut(&vip.network) else {
                 continue;
             };
-            if let Some(candidates) = network.get_mut(&vip.address) {
-                candidates.retain(|other| !Arc::ptr_eq(other, &service));
-                if candidates.is_empty() {
-                    network.remove(&vip.address);
-                }
-            }
+            remove_service(network, vip.address, &service);
             if network.is_empty() {
                 self.vips.remove(&vip.network);
             }
         }
         for range in &service.cidr_vips {
-            if let Some(ranges) = self.ranges.get_mut(&range.network) {
-                ranges.retain(|(_, other)| !Arc::ptr_eq(other, &service));
-                if ranges.is_empty() {
-                    self.ranges.remove(&range.network);
+            let Some(ranges) = self.ranges.get_mut(&range.network) else {
+                continue;
+            };
+            if let Some(of_length) = ranges.get_mut(&range.cidr.prefix_len()) {
+                remove_service(of_length, range.cidr.network(), &service);
+                if of_length.is_empty() {
+                    ranges.remove(&range.cidr.prefix_len());
                 }
+            }
+            if ranges.is_empty() {
+                self.ranges.remove(&range.network);
             }
         }
         Some(service)
@@ -142,16 +144,21 @@ impl ServiceIndex {
         address: IpAddr,
         client_namespace: Option<&str>,
     ) -> Option<&Arc<Service>> {
-        self.ranges
+        let containing = self
+            .ranges
             .get(network)?
             .iter()
-            .filter(|(cidr, service)| {
-                cidr.contains(&address) && service.is_visible_to(client_namespace)
-            })
-            .min_by_key(|(cidr, service)| {
+            .filter_map(|(length, ranges)| {
+                let services = ranges.get(&IpNet::new(address, *length).ok()?.network())?;
+                Some(services.iter().map(move |service| (*length, service)))
+            });
+        containing
+            .flatten()
+            .filter(|(_, service)| service.is_visible_to(client_namespace))
+            .min_by_key(|(length, service)| {
                 Reverse((
                     in_namespace(service, client_namespace),
-                    cidr.prefix_len(),
+                    *length,
                     Reverse(created(service)),
                     service.canonical,
                 ))
@@ -266,5 +273,17 @@ fn insert_service(list: &mut Vec<Arc<Service>>, service: &Arc<Service>) {
     if let Err(index) = list.binary_search_by(|other| sort_key(other).cmp(&sort_key(service))) {
         list.reserve_exact(1);
         list.insert(index, service.clone());
+    }
+}
+
+fn remove_service(lists: &mut ByAddress, address: IpAddr, service: &Service) {
+    let Some(list) = lists.get_mut(&address) else {
+        return;
+    };
+    if let Ok(index) = list.binary_search_by(|other| sort_key(other).cmp(&sort_key(service))) {
+        list.remove(index);
+    }
+    if list.is_empty() {
+        lists.remove(&address);
     }
 }

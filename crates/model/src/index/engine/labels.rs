@@ -169,10 +169,10 @@ impl LabelIndex {
     }
 }
 
-/// The selectors of objects, to find those that match a set of labels. Each is indexed by its first label.
+/// The selectors of objects, to find those that match a set of labels. Each is indexed by one of its labels.
 #[derive(Debug, Default)]
 pub(crate) struct SelectorIndex {
-    selectors: BTreeMap<NamespacedName, Labels>,
+    selectors: BTreeMap<NamespacedName, IndexedSelector>,
     candidates: Candidates,
     /// By namespace, how many selectors are indexed by each label key. A reader skips its labels with other keys, which
     /// keeps the recorded reads of a pod few.
@@ -180,20 +180,51 @@ pub(crate) struct SelectorIndex {
     tracker: Tracker,
 }
 
+#[derive(Debug, Default)]
+struct IndexedSelector {
+    labels: Labels,
+    /// That of the label by which it is indexed.
+    position: usize,
+}
+
+impl IndexedSelector {
+    fn indexed_label(&self) -> Option<(&String, &String)> {
+        self.labels.iter().nth(self.position)
+    }
+}
+
 impl SelectorIndex {
+    /// Chooses the first label, unless many selectors are indexed by it: each object with that label would be compared with all.
+    fn index(&self, namespace: &Arc<str>, labels: &Labels) -> IndexedSelector {
+        const MANY: usize = 16;
+        let counts = labels.iter().map(|label| {
+            self.candidates
+                .get(self.tracker.token((namespace, label)))
+                .len()
+        });
+        let rarest = counts
+            .enumerate()
+            .min_by_key(|(_, count)| (*count).max(MANY));
+        IndexedSelector {
+            labels: labels.clone(),
+            position: rarest.map_or(0, |(position, _)| position),
+        }
+    }
+
     /// An empty selector matches nothing.
     pub(crate) fn set(&mut self, name: &NamespacedName, after: Option<&Labels>, work: &mut Work) {
         let after = after.filter(|selector| !selector.is_empty());
-        if self.selectors.get(name) == after {
+        if self.selectors.get(name).map(|selector| &selector.labels) == after {
             return;
         }
         let namespace = &name.namespace;
         let before = self.selectors.remove(name).unwrap_or_default();
-        let before = before.first_key_value();
+        let before = before.indexed_label();
+        let after = after.map(|labels| self.index(namespace, labels));
         let keys = self.keys.entry(namespace.clone()).or_default();
 
         // The new key is counted first, so that a selector that keeps its key does not affect the whole namespace.
-        if let Some((key, _)) = after.and_then(Labels::first_key_value) {
+        if let Some((key, _)) = after.as_ref().and_then(IndexedSelector::indexed_label) {
             let count = keys.entry(key.clone()).or_default();
             *count += 1;
             if *count == 1 {
@@ -218,16 +249,16 @@ impl SelectorIndex {
             self.tracker.write(Part::Key((namespace, label)), work);
         }
         if let Some(after) = after
-            && let Some(label) = after.first_key_value()
+            && let Some(label) = after.indexed_label()
         {
             self.candidates
                 .insert(self.tracker.token((namespace, label)), name);
             self.tracker.write(Part::Key((namespace, label)), work);
-            self.selectors.insert(name.clone(), after.clone());
+            self.selectors.insert(name.clone(), after);
         }
     }
 
-    /// The objects of a namespace whose selector matches these labels.
+    /// The objects of a namespace whose selector matches these labels, by name.
     pub(crate) fn selecting<'i>(
         &'i self,
         namespace: &str,
@@ -244,12 +275,14 @@ impl SelectorIndex {
             for name in self.candidates.get(self.tracker.token((namespace, label))) {
                 let selector = &self.selectors[name];
                 let is_indexed_here =
-                    *name.namespace == *namespace && selector.first_key_value() == Some(label);
-                if is_indexed_here && selects(selector, labels) {
+                    *name.namespace == *namespace && selector.indexed_label() == Some(label);
+                if is_indexed_here && selects(&selector.labels, labels) {
                     names.push(name);
                 }
             }
         }
+        // The labels by which they are indexed depend on the order of their arrival.
+        names.sort_unstable();
         names
     }
 }

@@ -23,6 +23,9 @@ use crate::input::kubernetes::pod::Tunnel;
 use crate::input::waypoint::WaypointChoice;
 use crate::object::NamespacedName;
 
+/// Each claim is compared with this many of the strongest ones, which bounds its cost. Their namespaces could own the address anyway.
+const MAX_COMPARED_CLAIMS: usize = 64;
+
 /// An object of this cluster that claims an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) struct Claimant<'a> {
@@ -107,7 +110,8 @@ pub(crate) fn address_claimants(state: &State, ip: IpAddr) -> impl Iterator<Item
 
 /// The first claim on `ip` that applies to all clients, if it ranks before `own`.
 fn stronger_claim<'s>(state: &'s State, own: Claimant<'_>, ip: IpAddr) -> Option<Claimant<'s>> {
-    let mut earlier = address_claimants(state, ip).take_while(|other| *other != own);
+    let claimants = address_claimants(state, ip).take(MAX_COMPARED_CLAIMS);
+    let mut earlier = claimants.take_while(|other| *other != own);
     earlier.find(|other| other.is_universal(state))
 }
 
@@ -139,6 +143,7 @@ pub(crate) fn older_endpoint(
         .by_endpoint_address()
         .get(ip)
         .iter()
+        .take(MAX_COMPARED_CLAIMS)
         .take_while(is_older);
 
     let (_, owner) = older
