@@ -24,6 +24,7 @@ mod shared;
 mod stored;
 pub(crate) mod subsets;
 mod waypoints;
+mod workload_waypoints;
 
 use super::state::area;
 use super::{Changes, Index};

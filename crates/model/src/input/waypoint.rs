@@ -11,7 +11,7 @@ use crate::object::{Labels, NamespacedName, annotation, label, parse_bool};
 use crate::wellknown;
 
 /// The value of an object's `istio.io/use-waypoint` label.
-#[derive(Debug, Clone, PartialEq, Eq, Default)]
+#[derive(Debug, Clone, PartialEq, Eq, Hash, Default)]
 pub(crate) enum WaypointChoice {
     /// No label: the namespace's waypoint applies.
     #[default]

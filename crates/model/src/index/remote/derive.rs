@@ -99,7 +99,10 @@ impl Derivation for Bucket {
 }
 
 fn mesh_pod_workload(state: &State, object: &RemoteObject, pod: &MeshPod) -> Option<Resource> {
-    let is_published = discovers(state, &object.name.namespace)
+    // Only a namespace of this cluster has labels that its selectors can exclude.
+    let namespace = &object.name.namespace;
+    let is_published = (state.workloads.namespaces.object(namespace).is_none()
+        || discovers(state, namespace))
         && collision(state, object, pod.addresses.iter().copied()).is_none();
     is_published.then(|| Resource::workload(pod.message(object, state.network())))
 }

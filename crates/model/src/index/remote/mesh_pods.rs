@@ -16,7 +16,7 @@ use crate::index::engine::{Tracker, Work};
 use crate::input::istio::workload_entry;
 use crate::input::kubernetes::pod::{self, PodNetwork, PodPhase, Tunnel};
 use crate::mesh::{Mesh, octets};
-use crate::object::NamespacedName;
+use crate::object::{Labels, NamespacedName};
 use crate::output::xds::workload::CanonicalNames;
 
 /// The mesh pods of all clusters. One derivation publishes a whole bucket, because one for each pod would need a quarter
@@ -108,11 +108,19 @@ pub(crate) struct Template {
     pub(crate) names: CanonicalNames,
     /// False for a deployed waypoint, which accepts tunnels only for its services.
     pub(crate) has_tunnel: bool,
+    /// The waypoint for its address.
+    pub(crate) waypoint: Option<Box<wire::GatewayAddress>>,
 }
 
 impl MeshPod {
     /// `None` for an object that is outside the mesh, or has no address of its own on the cluster's network.
-    pub(super) fn parse(object: &Object, mesh: &Mesh, network: &str) -> Option<Self> {
+    /// `waypoint_for` gets its labels.
+    pub(super) fn parse(
+        object: &Object,
+        mesh: &Mesh,
+        network: &str,
+        waypoint_for: impl FnOnce(&Labels) -> Option<wire::GatewayAddress>,
+    ) -> Option<Self> {
         let (addresses, template) = match object {
             Object::Pod(object) => {
                 let pod = pod::parse(object).value;
@@ -128,6 +136,7 @@ impl MeshPod {
                     names: CanonicalNames::from_labels(&pod.labels, &pod.workload_name),
                     workload_name: pod.workload_name.to_string(),
                     has_tunnel,
+                    waypoint: waypoint_for(&pod.labels).map(Box::new),
                 };
                 (pod.addresses, template)
             }
@@ -148,6 +157,7 @@ impl MeshPod {
                     names: CanonicalNames::from_labels(&endpoint.labels, &entry.workload_name),
                     workload_name: entry.workload_name.clone(),
                     has_tunnel: true,
+                    waypoint: waypoint_for(&endpoint.labels).map(Box::new),
                 };
                 (Vec::from_iter(endpoint.ip()), template)
             }
@@ -186,6 +196,7 @@ impl MeshPod {
             workload_type: wire::WorkloadType::Pod.into(),
             workload_name: template.workload_name.clone(),
             cluster_id: cluster.to_string(),
+            waypoint: template.waypoint.as_deref().cloned(),
             ..wire::Workload::default()
         }
     }

@@ -15,6 +15,7 @@ use super::exporter::{exported_sharing, local_topology, sharing_with_labels};
 use super::exports::{Interest, Topology, Update};
 use super::mesh_pods::{MeshPod, Template};
 use super::object::RemoteObject;
+use super::workload_waypoints::WorkloadWaypoints;
 use crate::consent::ALL_NAMESPACES;
 use crate::index::engine::{Engine, Work};
 use crate::index::intern::Pool;
@@ -66,6 +67,7 @@ pub struct Reducer {
     is_flat: bool,
     mesh_pods: BTreeSet<Arc<RemoteObject>>,
     templates: Pool<Template>,
+    waypoints: WorkloadWaypoints,
 }
 
 impl Reducer {
@@ -90,6 +92,7 @@ impl Reducer {
             reader_network: interest.network,
             mesh_pods: BTreeSet::new(),
             templates: Pool::default(),
+            waypoints: WorkloadWaypoints::default(),
             state: Box::new(state),
             engine: Engine::default(),
             work,
@@ -103,6 +106,7 @@ impl Reducer {
 
     /// Applies events of the remote cluster, in any order. Kinds other than [`KINDS`] are ignored.
     pub fn apply(&mut self, events: impl IntoIterator<Item = Event>) {
+        let mut may_change_waypoints = false;
         for event in events {
             let (key, object) = match &event {
                 Event::Applied(object) => (object.key(), Some(object)),
@@ -113,6 +117,7 @@ impl Reducer {
                 .intern_str(key.namespace.as_deref().unwrap_or_default());
             let name = NamespacedName::new(namespace, key.name);
 
+            may_change_waypoints |= matches!(key.kind, Kind::Namespace | Kind::Gateway);
             if self.is_flat && matches!(key.kind, Kind::Pod | Kind::WorkloadEntry) {
                 self.export_mesh_pod(key.kind, &name, object);
             }
@@ -123,6 +128,26 @@ impl Reducer {
                 (_, Some(object)) if self.needs(&name, object) => self.keep(&name, object),
                 (kind, Some(_)) => self.drop_object(kind, &name),
                 (kind, None) => self.remove(kind, &name),
+            }
+        }
+
+        if may_change_waypoints {
+            for namespace in self.waypoints.take_outdated(&self.state) {
+                self.relist_mesh_pods(&namespace);
+            }
+        }
+        // Most results are then for pods that are gone.
+        if self.waypoints.len() > 2 * self.mesh_pods.len() + 1024 {
+            self.waypoints = WorkloadWaypoints::default();
+            self.relist_mesh_pods("");
+        }
+    }
+
+    fn relist_mesh_pods(&mut self, namespace: &str) {
+        for kind in [Kind::Pod, Kind::WorkloadEntry] {
+            if self.mesh_pods.iter().any(|pod| pod.kind == kind) {
+                let namespace = namespace.to_owned();
+                self.relists.insert(Relist { kind, namespace });
             }
         }
     }
@@ -140,8 +165,10 @@ impl Reducer {
     }
 
     fn export_mesh_pod(&mut self, kind: Kind, name: &NamespacedName, object: Option<&Object>) {
+        let state = &self.state;
+        let waypoint = |labels: &Labels| self.waypoints.resolve(state, name, labels);
         let pod = object
-            .and_then(|object| MeshPod::parse(object, self.state.mesh(), self.state.network()));
+            .and_then(|object| MeshPod::parse(object, state.mesh(), state.network(), waypoint));
         let pod = pod.map(|pod| MeshPod {
             template: self.templates.intern(pod.template),
             ..pod

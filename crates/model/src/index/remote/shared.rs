@@ -377,7 +377,7 @@ pub(crate) fn owner_of(state: &State, name: &NamespacedName) -> Option<(Kind, Na
 }
 
 /// The Service for a shared name that no local Service has. With a local member it selects the same workloads and
-/// has the same waypoint; otherwise it has its namespace's waypoint.
+/// has the same waypoint; otherwise it has its namespace's waypoint, unless the members have their own.
 fn generate(state: &State, name: &NamespacedName, merged: &Merged) -> Option<Service> {
     // A new name has no offset until `GeneratedAddresses` has run.
     let offset = state
@@ -394,12 +394,24 @@ fn generate(state: &State, name: &NamespacedName, merged: &Merged) -> Option<Ser
             .clusters
             .service(merged.clusters.first()?, &merged.member)?
             .model;
+
+        // The other clusters do not know this one's waypoint as that of the service, so a request would pass two.
+        let has_waypoint = |id: &Arc<str>| {
+            let member = state.remote.clusters.service(id, &merged.member);
+            member.is_some_and(|member| !member.waypoints.is_empty())
+        };
+        let single = state.settings.startup.installation.single_waypoint;
+        let choice = if single && merged.clusters.iter().all(has_waypoint) {
+            WaypointChoice::None
+        } else {
+            WaypointChoice::Unset
+        };
         Service {
             selector: Labels::new(),
             waypoint: match remote.waypoint {
                 ServiceWaypoint::Never => ServiceWaypoint::Never,
                 ServiceWaypoint::Labels { .. } => ServiceWaypoint::Labels {
-                    choice: WaypointChoice::Unset,
+                    choice,
                     canary: None,
                 },
             },

@@ -70,6 +70,8 @@ struct StoredMeshWorkload {
     /// The addresses of each, separated by commas.
     #[prost(btree_map = "string, string", tag = "9")]
     pods: BTreeMap<String, String>,
+    #[prost(message, optional, tag = "10")]
+    waypoint: Option<wire::GatewayAddress>,
 }
 
 /// An east-west gateway. Here and below, a name is `namespace/name`.
@@ -216,6 +218,7 @@ fn stored_mesh_workloads<'a>(
             canonical_name: template.names.canonical.clone(),
             canonical_revision: template.names.revision.clone(),
             has_tunnel: template.has_tunnel,
+            waypoint: template.waypoint.as_deref().cloned(),
             pods: pods.collect(),
         }
     });
@@ -238,6 +241,7 @@ fn restore_mesh_workload(
             revision: stored.canonical_revision,
         },
         has_tunnel: stored.has_tunnel,
+        waypoint: stored.waypoint.map(Box::new),
     });
 
     for (name, addresses) in stored.pods {
