@@ -3,6 +3,7 @@
 //!
 //! The rules outlive the command and ztunnel, so connections are refused while ztunnel is down.
 
+mod bridges;
 mod host;
 
 use std::fmt::Display;
@@ -139,7 +140,9 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<String> {
 }
 
 fn apply(netns: &Netns, options: &Options) -> anyhow::Result<String> {
-    let host = Host::read().context("reading the machine's rules and routes")?;
+    let mut plan = MachineOptions::from(options);
+    let host =
+        Host::read(&plan.inbound.ranges).context("reading the machine's rules and routes")?;
     let mut report = Vec::from_iter(
         host.conflicts
             .iter()
@@ -159,7 +162,6 @@ fn apply(netns: &Netns, options: &Options) -> anyhow::Result<String> {
         );
     }
 
-    let mut plan = MachineOptions::from(options);
     if !host.firewall.is_empty() {
         let cause = format!(
             "the firewall ({}) sees only port 15008 of a tunnel",

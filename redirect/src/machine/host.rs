@@ -8,6 +8,7 @@ use capture::contract::{
     CONNECTION_MARK, MANGLE_TABLE, NAT_TABLE, ORIGINAL_SOURCE_MARK, PACKET_MARK, RAW_TABLE,
 };
 use capture::xtables;
+use ipnet::IpNet;
 use libc::{
     NF_INET_FORWARD as FORWARD, NF_INET_LOCAL_IN as INPUT, NF_INET_LOCAL_OUT as OUTPUT,
     NF_INET_POST_ROUTING as POSTROUTING, NF_INET_PRE_ROUTING as PREROUTING,
@@ -15,6 +16,7 @@ use libc::{
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::SockaddrStorage;
 
+use super::bridges::{self, FilteredBridge};
 use crate::rules::istio::{IstioRules, SIDECAR_CHAINS, version};
 use crate::rules::model::Family;
 use crate::rules::nftables;
@@ -32,6 +34,8 @@ const DOCKER_USER: &str = "DOCKER-USER";
 pub(super) enum Conflict {
     #[error(transparent)]
     Routing(RouteConflict),
+    #[error(transparent)]
+    Bridge(FilteredBridge),
     #[error("Istio's iptables rules capture this machine; stop its agent and remove them")]
     Istio,
     #[error(
@@ -95,13 +99,15 @@ pub(super) struct Host {
 }
 
 impl Host {
-    pub(super) fn read() -> anyhow::Result<Self> {
+    /// Connections from the ranges in `excluded` are not captured.
+    pub(super) fn read(excluded: &[IpNet]) -> anyhow::Result<Self> {
         let marks = [PACKET_MARK, ORIGINAL_SOURCE_MARK, CONNECTION_MARK].map(|mark| mark.value);
         let routing = routes::conflicts(&FAMILIES.map(machine_routing), &marks)?;
         let mut conflicts = Vec::from_iter(routing.into_iter().map(Conflict::Routing));
         if !IstioRules::find(SIDECAR_CHAINS)?.is_empty() {
             conflicts.push(Conflict::Istio);
         }
+        conflicts.extend(bridges::find(excluded)?.into_iter().map(Conflict::Bridge));
 
         let tables = read_tables()?;
         conflicts.extend(forwarding_conflicts(&tables, &own_addresses()?));

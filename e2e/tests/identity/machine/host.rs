@@ -174,6 +174,7 @@ fn reports_conflicting_rules(redirect: &str) -> Result<()> {
         $T -t nat -A DOCKER -p tcp --dport 80 -j DNAT --to 10.77.9.2
         $T -N DOCKER; $T -N DOCKER-USER; $T -A FORWARD -j DOCKER-USER; $T -A FORWARD -j DOCKER; $T -A DOCKER ! -i docker0 -o docker0 -j DROP; $T -P FORWARD DROP
         $T -t raw -A PREROUTING ! -i docker0 -d 10.77.9.2 -j DROP; echo 1 >/proc/sys/net/ipv4/ip_forward";
+    const BRIDGE: &str = "ip link add br0 type bridge; ip address add 172.17.0.1/16 dev br0; echo 1 >/proc/sys/net/bridge/bridge-nf-call-iptables";
     let own_rule = |hook: &str, rule: &str| {
         format!(
             "nft 'table inet own {{ chain c {{ type filter hook {hook} priority 0; {rule}; }}; }}'"
@@ -277,6 +278,15 @@ fn reports_conflicting_rules(redirect: &str) -> Result<()> {
         (
             "echo 1 >/proc/sys/net/ipv4/conf/all/src_valid_mark",
             "src_valid_mark is 1",
+        ),
+        (BRIDGE, "over the bridge br0 would be dropped"),
+        (
+            &format!("{BRIDGE}; export EXCLUDE_INBOUND_IP_RANGES=172.16.0.0/12"),
+            "are installed",
+        ),
+        (
+            &format!("{BRIDGE}; echo 0 >/proc/sys/net/bridge/bridge-nf-call-iptables"),
+            "are installed",
         ),
         ("$T -P OUTPUT DROP", "refuses outbound"),
         (
