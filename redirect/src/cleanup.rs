@@ -10,7 +10,7 @@ use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, bail, ensure};
 use capture::Netns;
-use capture::contract::NAT_TABLE;
+use capture::contract::{NAT_TABLE, UDP_TABLE};
 use clap::Parser;
 use cni_plugin::client::{AgentError, call_agent};
 
@@ -70,6 +70,12 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<String> {
             "Istio's agent has not installed its rules on the node"
         );
         host.enter(|| nftables::remove(&[TAG_TABLE]))??;
+        // Istio's ztunnel has no sockets for it, so it would drop all UDP.
+        for (name, netns) in pods(&arguments.host_root, &checkpoints)? {
+            netns
+                .enter(|| nftables::remove(&[UDP_TABLE]))?
+                .with_context(|| format!("the UDP rules of pod {name}"))?;
+        }
         "the node has no iptables rules of Istio: the nftables tables stay for its native mode"
             .to_owned()
     } else {

@@ -150,6 +150,8 @@ pub struct Routing {
     pub mask: u32,
     pub priority: u32,
     pub table: u32,
+    /// Whether the table has such a route for each interface too. A socket with `SO_BINDTODEVICE` skips the routes of others.
+    pub covers_bound_sockets: bool,
 }
 
 pub fn pod_plan(options: &PodOptions) -> PodPlan {
@@ -157,9 +159,13 @@ pub fn pod_plan(options: &PodOptions) -> PodPlan {
     if options.udp == Udp::Captured {
         tables.push(udp::table(options));
     }
+    let routing = families(options.families).map(|family| Routing {
+        covers_bound_sockets: options.udp == Udp::Captured,
+        ..routing(family)
+    });
     PodPlan {
         tables,
-        routing: families(options.families).map(routing).collect(),
+        routing: routing.collect(),
     }
 }
 
@@ -208,6 +214,7 @@ pub fn routing(family: Family) -> Routing {
         mask: CONNECTION_MARK.mask,
         priority: RULE_PRIORITY,
         table: ROUTE_TABLE,
+        covers_bound_sockets: false,
     }
 }
 
@@ -459,6 +466,7 @@ impl fmt::Display for Routing {
             mask,
             priority,
             table,
+            covers_bound_sockets,
         } = self;
         let (ip, all) = match family {
             Family::V4 => ("ip -4", "0.0.0.0/0"),
@@ -468,6 +476,12 @@ impl fmt::Display for Routing {
             f,
             "{ip} rule fwmark {mark:#x}/{mask:#x} priority {priority} lookup {table}"
         )?;
+        if *covers_bound_sockets {
+            writeln!(
+                f,
+                "{ip} route local {all} dev EACH table {table} scope host"
+            )?;
+        }
         writeln!(f, "{ip} route local {all} dev lo table {table} scope host")
     }
 }

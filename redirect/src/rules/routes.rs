@@ -8,6 +8,7 @@ use std::io;
 use futures_util::TryStreamExt as _;
 use netlink_packet_core::ErrorMessage;
 use netlink_packet_route::AddressFamily;
+use netlink_packet_route::link::{LinkFlags, LinkHeader, LinkMessage};
 use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteScope, RouteType};
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage};
 use rtnetlink::{Handle, IpVersion, RouteMessageBuilder};
@@ -190,7 +191,43 @@ async fn apply_family(handle: &Handle, routing: Routing) -> Result<SyncOutcome, 
         ))?;
         changed = SyncOutcome::Changed;
     }
+    if routing.covers_bound_sockets && add_interface_routes(handle, routing).await? {
+        changed = SyncOutcome::Changed;
+    }
     Ok(changed)
+}
+
+/// Returns whether one was missing. Their metrics are above that of the loopback's route, which all other sockets use.
+async fn add_interface_routes(handle: &Handle, routing: Routing) -> Result<bool, RouteError> {
+    const FIRST_METRIC: u32 = 2048;
+    let routes = find_routes(handle, routing).await?;
+    let links = handle.link().get().execute().try_collect().await;
+    let links: Vec<LinkMessage> =
+        links.map_err(netlink_error("reading interfaces", routing.family))?;
+
+    let mut has_added = false;
+    for LinkHeader { index, flags, .. } in links.into_iter().map(|link| link.header) {
+        let has_route = routes
+            .iter()
+            .any(|route| route.attributes.contains(&RouteAttribute::Oif(index)));
+        if has_route || flags.contains(LinkFlags::Loopback) || !flags.contains(LinkFlags::Up) {
+            continue;
+        }
+        let mut route = local_route(routing, index);
+        route
+            .attributes
+            .push(RouteAttribute::Priority(FIRST_METRIC.saturating_add(index)));
+        let added = handle.route().add(route).replace().execute().await;
+        match added.map_err(netlink_error(
+            "adding an interface's local route",
+            routing.family,
+        )) {
+            Ok(()) => has_added = true,
+            Err(error) if error.is_absent_family() => {}
+            Err(error) => return Err(error),
+        }
+    }
+    Ok(has_added)
 }
 
 async fn remove_family(handle: &Handle, routing: Routing) -> Result<(), RouteError> {
@@ -293,13 +330,13 @@ fn rule(routing: Routing) -> RuleMessage {
     message
 }
 
-fn local_route(routing: Routing, loopback: u32) -> RouteMessage {
+fn local_route(routing: Routing, interface: u32) -> RouteMessage {
     let mut message = match routing.family {
         Family::V4 => RouteMessageBuilder::<std::net::Ipv4Addr>::new()
-            .output_interface(loopback)
+            .output_interface(interface)
             .build(),
         Family::V6 => RouteMessageBuilder::<std::net::Ipv6Addr>::new()
-            .output_interface(loopback)
+            .output_interface(interface)
             .build(),
     };
     message.header.kind = RouteType::Local;

@@ -65,6 +65,7 @@ async fn the_dump_has_the_shape_that_istioctl_reads() {
             "refusals",
             "predecessors",
             "ejectedEndpoints",
+            "enforcesNetworkPolicy",
             "limits",
         ],
     );

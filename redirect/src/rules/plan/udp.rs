@@ -63,6 +63,12 @@ pub(super) fn table(options: &PodOptions) -> Table {
             Action::Drop,
         ),
     ];
+    // A captured datagram that no route has delivered locally, as from a socket that is bound to a new interface.
+    let leaves = Match::OutInterface(CmpOp::Ne, "lo".into());
+    let postrouting = vec![rule(
+        [is_udp.clone(), has_mark(FROM_APPLICATION), leaves],
+        Action::Drop,
+    )];
     let mut prerouting = vec![rule([has_mark(FROM_APPLICATION)], Action::Jump(LOOPED))];
     if options.inbound == Inbound::Captured {
         prerouting.push(rule([is_udp, Match::FromNetwork], Action::Jump(RECEIVED)));
@@ -80,6 +86,7 @@ pub(super) fn table(options: &PodOptions) -> Table {
         chains: vec![
             base(ChainKind::Route, Hook::Output).with_rules(output),
             base(ChainKind::Filter, Hook::Prerouting).with_rules(prerouting),
+            base(ChainKind::Filter, Hook::Postrouting).with_rules(postrouting),
             Chain::regular(SENT, sent(options)),
             Chain::regular(LOOPED, looped()),
             Chain::regular(RECEIVED, received(options)),

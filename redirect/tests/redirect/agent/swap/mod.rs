@@ -11,7 +11,7 @@ use capture::contract::{NAT_TABLE, PROBE_SOURCE_V4, PROBE_SOURCE_V6};
 use capture::socket::original_dst;
 use redirect::cni::api;
 use redirect::rules::model::Family;
-use redirect::rules::plan::{Dns, Families, POD_TABLES, PodOptions, pod_plan};
+use redirect::rules::plan::{Dns, Families, POD_TABLES, PodOptions, Udp, pod_plan};
 use redirect::rules::program::ProgramOutcome;
 use redirect::rules::{nftables, program};
 use serde_json::json;
@@ -280,8 +280,21 @@ fn cleanup_removes_our_rules_once_istio_captures_every_family() {
 #[test]
 fn cleanup_leaves_the_tables_that_istios_native_mode_uses() {
     let lab = stopped_agent();
+    let with_udp = pod_plan(&PodOptions {
+        udp: Udp::Captured,
+        ..PodOptions::for_pod(&[].into(), Families::Dual, Dns::Untouched)
+    });
+    program::apply(&lab.pair.pod, &with_udp).unwrap();
+
     cleanup(&lab).unwrap();
     let tables = lab.pair.pod.enter(|| nftables::existing(&POD_TABLES));
-    assert_eq!(tables.unwrap().unwrap(), POD_TABLES);
+    assert_eq!(
+        tables.unwrap().unwrap(),
+        [
+            "istio-ambient-mangle",
+            "istio-ambient-nat",
+            "istio-ambient-raw"
+        ]
+    );
     assert!(has_host_table(&lab));
 }

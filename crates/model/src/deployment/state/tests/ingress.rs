@@ -262,7 +262,7 @@ fn a_gateway_without_a_valid_listener_is_not_deployed() {
     let mut cluster = Cluster::default();
     cluster.set_gateway(
         "edge",
-        &json!({"spec": {"listeners": [{"name": "web", "protocol": "UDP"}]}}),
+        &json!({"spec": {"listeners": [{"name": "web", "protocol": "SCTP"}]}}),
     );
     assert_eq!(cluster.reason("edge", "Programmed"), "Invalid");
     assert_eq!(*cluster.get(Kind::Deployment, "edge-istio"), Value::Null);
