@@ -7,10 +7,11 @@ mod envoy;
 mod gateway;
 mod programs;
 
-use std::net::SocketAddr;
+use std::net::{SocketAddr, UdpSocket};
 use std::process::{Child, Stdio};
 
 use anyhow::ensure;
+use capture::Netns;
 use e2e::handle::access_log::Entry;
 use e2e::handle::{HANG_TIMEOUT, Lab, SharedLab, eventually, ztunnels_with};
 use e2e::harness::rollout::replace_ztunnel;
@@ -187,6 +188,69 @@ fn datagrams_keep_their_boundaries_and_their_source_in_a_tunnel() {
     assert!(flows >= 4.0, "{flows}");
 }
 
+fn socket_in(pod: &str, address: &str) -> UdpSocket {
+    let pid = lab().state().read_record().unwrap().pid;
+    let path = lab().state().netns(&pod.parse().unwrap());
+    let netns = Netns::open(format!("/proc/{pid}/root{}", path.display())).unwrap();
+    let bind = || {
+        let socket = UdpSocket::bind(address)?;
+        socket.set_read_timeout(Some(HANG_TIMEOUT)).map(|()| socket)
+    };
+    netns.enter(bind).unwrap().unwrap()
+}
+
+#[test]
+fn sockets_that_are_bound_to_an_interface_are_captured_too() {
+    let [client, server] = [(CLIENT, "[::]:0"), (SERVER, "[::]:7000")].map(|(pod, address)| {
+        let socket = socket_in(pod, address);
+        socket2::SockRef::from(&socket)
+            .bind_device(Some(b"eth0"))
+            .unwrap();
+        socket
+    });
+    let marker = "bound-to-an-interface";
+
+    let exchange = || {
+        let mut buffer = [0; 64];
+        for target in [lab().v4(SERVER, 7000)?, lab().v6(SERVER, 7000)?] {
+            client.send_to(marker.as_bytes(), target)?;
+            let (length, source) = server.recv_from(&mut buffer)?;
+            server.send_to(&buffer[..length], source)?;
+            ensure!(client.recv(&mut buffer)? == marker.len());
+        }
+        Ok(())
+    };
+    let ((), traffic) = lab()
+        .capture_during(Node::B, Some(marker), exchange)
+        .unwrap();
+    assert_eq!(traffic.with_marker().next(), None);
+}
+
+#[test]
+fn one_socket_gets_each_reply_from_the_address_that_it_sent_to() {
+    let socket = socket_in(CLIENT, "0.0.0.0:0");
+    let targets = [
+        lab().v4(SERVER, PORT).unwrap(),
+        "10.96.0.70:5060".parse().unwrap(),
+    ];
+
+    let mut buffer = [0; 64];
+    for _round in 0..10 {
+        for target in targets {
+            socket
+                .send_to(target.to_string().as_bytes(), target)
+                .unwrap();
+        }
+        for _reply in targets {
+            let (length, source) = socket.recv_from(&mut buffer).unwrap();
+            assert_eq!(
+                String::from_utf8_lossy(&buffer[..length]),
+                source.to_string()
+            );
+        }
+    }
+}
+
 #[test]
 fn a_pod_that_has_not_opted_in_exchanges_plaintext_in_both_directions() {
     lab().apply(&pod("shop", "plain", Node::B, "")).unwrap();
@@ -267,7 +331,9 @@ fn the_flow_that_has_been_idle_for_longest_is_closed_at_the_limit() {
     let held = lab().hold_flow("voice/dialer", target).unwrap();
 
     for _flow in 0..40 {
-        assert!(send("voice/dialer", target, &[]).is_done());
+        let socket = socket_in("voice/dialer", "0.0.0.0:0");
+        socket.send_to(b"x", target).unwrap();
+        assert_eq!(socket.recv(&mut [0; 8]).unwrap(), 1);
     }
 
     assert!(

@@ -2,14 +2,17 @@
 //! A pod's table of UDP flows, and the sockets with which their datagrams are sent.
 
 use std::future::poll_fn;
+use std::hash::BuildHasher as _;
 use std::net::SocketAddr;
 use std::ops::Deref;
+use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use capture::Netns;
 use capture::contract::{UDP_DELIVERED_MARK, UDP_PASSED_MARK};
 use capture::udp::{Envelope, Sender};
 use foldhash::HashMap;
+use foldhash::fast::FixedState;
 use hbone::Meter;
 use hbone::datagrams::{QueueBudget, SendQueue};
 use parking_lot::Mutex;
@@ -60,6 +63,8 @@ pub(super) struct Flow {
     pub peer: OnceLock<SpiffeId>,
     /// Cancelled when this process stops serving the pod's UDP.
     pub finish: CancellationToken,
+    /// Set if its server sees the client's own port.
+    keeps_port: AtomicBool,
     handling: Mutex<Handling>,
     meter: OnceLock<Arc<Meter>>,
     evicted: Notify,
@@ -196,6 +201,7 @@ impl Flows {
             endpoint: Mutex::default(),
             peer: OnceLock::new(),
             finish,
+            keeps_port: AtomicBool::new(false),
             handling: Mutex::new(Handling::Queue),
             meter: OnceLock::new(),
             evicted: Notify::new(),
@@ -289,6 +295,29 @@ impl Entry {
         Arc::clone(&self.flow)
     }
 
+    /// The client's address as the server is to see it. If one socket reaches the same endpoint by two addresses, such as those of two
+    /// Services, the later flow gets another port, as under kube-proxy. The server's replies could not be told apart otherwise.
+    pub(super) fn source_at(&self, endpoint: SocketAddr) -> SocketAddr {
+        let Ends { mut local, remote } = self.ends;
+        let table = self.flows.table.lock();
+        let is_taken = table.flows[Kind::Outbound as usize]
+            .iter()
+            .any(|(ends, other)| {
+                ends.local == local
+                    && ends.remote != remote
+                    && other.keeps_port.load(Ordering::Relaxed)
+                    && *other.endpoint.lock() == Some(endpoint)
+            });
+
+        self.keeps_port.store(!is_taken, Ordering::Relaxed);
+        if is_taken {
+            // Above Linux's ephemeral ports, and the same when the flow starts again.
+            let hash = FixedState::default().hash_one(self.ends);
+            local.set_port(61_000 + (hash % 4536) as u16);
+        }
+        local
+    }
+
     /// Counts the bytes of a tunnelled flow, starting with those that are queued.
     pub(super) fn start_metering(&self, meter: &Arc<Meter>) {
         self.meter.get_or_init(|| Arc::clone(meter));
@@ -323,7 +352,7 @@ impl Entry {
             return;
         }
 
-        // One socket may reach this port by a Service and by the pod's address. The reply is then for the latest request.
+        // If a client has two streams with one port, the reply is for the latest request.
         if self.kind == Kind::Inbound {
             let mut table = flows.table.lock();
             if table.sending(self.ends).is_none_or(|current| {

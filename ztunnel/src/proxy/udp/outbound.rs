@@ -184,12 +184,13 @@ impl<'a> OutboundFlow<'a> {
             address: SocketAddr::new(endpoint.ip(), INBOUND_HBONE_PORT),
             source_ip: entry.ends.local.ip(),
         };
+        let client = entry.source_at(endpoint);
         let open = || async {
             let request = ConnectRequest {
                 payload: Payload::Udp,
                 baggage: Some(baggage(source)),
                 forwarded: Some(Forwarded {
-                    source: Some(entry.ends.local),
+                    source: Some(client),
                     host: route
                         .service
                         .as_ref()
