@@ -200,4 +200,21 @@ fn behind_a_waypoint_the_peer_is_the_original_caller() {
     lab()
         .require_denied("shop/stranger", &["echo", "api.shop:90"])
         .unwrap();
+
+    // The endpoint's address is that of the caller's family, whichever the waypoint connects to.
+    let six = "{apiVersion: v1, kind: Service, metadata: {name: six, namespace: shop, labels: {istio.io/use-waypoint: waypoint}},
+      spec: {selector: {app: web}, clusterIP: 10.96.0.91, clusterIPs: [10.96.0.91, 'fd96::91'], ipFamilies: [IPv4, IPv6], ports: [{name: http, port: 80, targetPort: 8080}]}}";
+    lab().apply(six).unwrap();
+    let caller = start("caller", Node::A, "");
+    isolate(
+        "caller",
+        "policyTypes: [Egress], egress: [{to: [{ipBlock: {cidr: '::/0'}}]}]",
+    );
+    assert_allowed(&caller, &["get", "[fd96::91]:80"]);
+    assert!(
+        !lab()
+            .traffic(&caller, &["get", "10.96.0.91:80"])
+            .unwrap()
+            .is_done()
+    );
 }

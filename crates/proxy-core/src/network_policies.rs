@@ -7,7 +7,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use foldhash::HashMap;
-use mesh::Store;
+use mesh::{Store, Workload};
 use network_policy::{Denial, Direction, Endpoint, Flow, Pod, Protocol, Verdict};
 use ops::metrics::Metrics;
 use spiffe::SpiffeId;
@@ -58,6 +58,14 @@ pub fn known_source(
     let is_sender = identity
         .is_none_or(|identity| *identity == workload.identity || workload.relays_for(identity));
     is_sender.then(|| workload.policy_endpoint(ip))
+}
+
+/// A pod's address as a client would have dialled it. A waypoint may have connected to one of the other family, which no `ipBlock`
+/// for the client's has.
+pub fn in_family_of(client: IpAddr, pod: &Workload, address: IpAddr) -> IpAddr {
+    let is_same = |ip: &IpAddr| ip.is_ipv4() == client.to_canonical().is_ipv4();
+    let mut candidates = std::iter::once(address).chain(pod.addresses.iter().copied());
+    candidates.find(is_same).unwrap_or(address)
 }
 
 /// Updates the labels in an open flow. A pod that is no longer known keeps its last ones, so that it can finish its work.

@@ -127,7 +127,7 @@ impl Checker {
             ));
         } else if key.kind.name == "NetworkPolicy" {
             self.input.notes.push(format!(
-                "{at}: {key} is not enforced: the lab's network has no policies"
+                "{at}: {key} is enforced only with `--ipam`, or by the mesh after the tour"
             ));
         } else if key.kind.name == "Secret" {
             encode_string_data(&mut document.value);

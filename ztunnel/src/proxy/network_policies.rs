@@ -7,7 +7,7 @@ use std::time::Duration;
 
 use mesh::{Store, Workload};
 use network_policy::{Denial, Direction, Endpoint, Flow, Protocol};
-use proxy_core::network_policies::{check, count_denial, known_source, refresh};
+use proxy_core::network_policies::{check, count_denial, in_family_of, known_source, refresh};
 use spiffe::SpiffeId;
 use tokio::time::{Instant, timeout_at};
 
@@ -121,9 +121,11 @@ impl Inbound<'_> {
                 let store = shared.mesh.read();
                 let source = self.source(&store, network, workload);
                 let is_known = source.is_ok();
+                let source = source.unwrap_or_else(|ip| Endpoint { ip, pod: None });
+                let address = in_family_of(source.ip, workload, self.destination.ip());
                 let flow = Flow {
-                    source: source.unwrap_or_else(|ip| Endpoint { ip, pod: None }),
-                    destination: workload.policy_endpoint(self.destination.ip()),
+                    source,
+                    destination: workload.policy_endpoint(address),
                     protocol: self.protocol,
                     port: self.destination.port(),
                 };

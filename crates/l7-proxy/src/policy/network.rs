@@ -6,7 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use network_policy::{Direction, Endpoint, Flow, Pod, Protocol};
-use proxy_core::network_policies::{check, count_denial, known_source, refresh};
+use proxy_core::network_policies::{check, count_denial, in_family_of, known_source, refresh};
 
 use super::inbound::InboundCaller;
 use crate::endpoints::{ResolvedEndpoint, UpstreamTransport};
@@ -36,10 +36,14 @@ pub(crate) fn flow(
             })
         }),
     };
+    let pod = xds.mesh.workload_by_ip(&local.network, destination.ip());
+    let address = pod.map_or(destination.ip(), |pod| {
+        in_family_of(caller.ip, pod, destination.ip())
+    });
     Some(Flow {
         source: known_source(&xds.mesh, &local.network, caller.ip, caller.identity)
             .unwrap_or_else(unknown),
-        destination: xds.mesh.policy_endpoint(&local.network, destination.ip()),
+        destination: xds.mesh.policy_endpoint(&local.network, address),
         protocol: Protocol::Tcp,
         port: destination.port(),
     })
