@@ -204,9 +204,10 @@ func run(l *lab, include []string) error {
 	}
 
 	// Kubernetes leaves undefined whether a policy applies to a pod's connections to itself.
+	// A retry repeats all probes, and all must then match. The first ones open every tunnel at once, and may time out.
 	interpreter := connectivity.NewInterpreter(l, resources, &connectivity.InterpreterConfig{
 		ResetClusterBeforeTestCase: true, VerifyClusterStateBeforeTestCase: true,
-		KubeProbeRetries: 2, PerturbationWaitSeconds: 1, BatchJobs: true, IgnoreLoopback: true,
+		KubeProbeRetries: 5, PerturbationWaitSeconds: 1, BatchJobs: true, IgnoreLoopback: true,
 	})
 	printer := connectivity.Printer{IgnoreLoopback: true}
 	cases := generator.NewTestCaseGenerator(true, target.IP, namespaces, include, nil).GenerateTestCases()
