@@ -17,6 +17,7 @@ import (
 	"strconv"
 	"strings"
 	"sync"
+	"sync/atomic"
 	"time"
 
 	"github.com/sirupsen/logrus"
@@ -31,8 +32,6 @@ import (
 	"sigs.k8s.io/network-policy-api/policy-assistant/pkg/worker"
 )
 
-const probeTimeout = time.Second
-
 // The cases must not see these.
 var meshLabels = map[string]string{"istio.io/dataplane-mode": "ambient", "culvert.io/udp": "enabled"}
 
@@ -44,6 +43,8 @@ type lab struct {
 	netns string
 	// The address of each Service, by its host name.
 	services sync.Map
+	// How many batches of probes the current case has sent.
+	batches atomic.Int64
 }
 
 func (l *lab) isInMesh(namespace, pod string) bool {
@@ -130,6 +131,10 @@ func (l *lab) ExecuteRemoteCommand(namespace, pod, _ string, command []string) (
 	}
 	defer netns.Close()
 
+	// A denial is a timeout, so the first round is quick. Each retry waits longer, in case the machine is busy.
+	const pods = 9
+	timeout := time.Duration(1+(l.batches.Add(1)-1)/pods) * time.Second
+
 	results := make([]worker.Result, len(batch.Requests))
 	failures := make([]error, len(results))
 	var group sync.WaitGroup
@@ -143,7 +148,7 @@ func (l *lab) ExecuteRemoteCommand(namespace, pod, _ string, command []string) (
 			if *failure = unix.Setns(int(netns.Fd()), unix.CLONE_NEWNET); *failure != nil {
 				return
 			}
-			if err := l.echo(request); err != nil {
+			if err := l.echo(request, timeout); err != nil {
 				result.Error = err.Error()
 			}
 		}(&results[i], batch.Requests[i], &failures[i])
@@ -155,7 +160,7 @@ func (l *lab) ExecuteRemoteCommand(namespace, pod, _ string, command []string) (
 }
 
 // A byte must come back, because a proxy completes the handshake also of a connection that it denies.
-func (l *lab) echo(request *worker.Request) error {
+func (l *lab) echo(request *worker.Request, timeout time.Duration) error {
 	host := request.Host
 	if address, ok := l.services.Load(host); ok {
 		host = address.(string)
@@ -164,7 +169,7 @@ func (l *lab) echo(request *worker.Request) error {
 		return fmt.Errorf("%q is no address", host)
 	}
 
-	deadline := time.Now().Add(probeTimeout)
+	deadline := time.Now().Add(timeout)
 	dialer := net.Dialer{Deadline: deadline}
 	connection, err := dialer.Dial(strings.ToLower(string(request.Protocol)), net.JoinHostPort(host, strconv.Itoa(request.Port)))
 	if err != nil {
@@ -204,7 +209,7 @@ func run(l *lab, include []string) error {
 	}
 
 	// Kubernetes leaves undefined whether a policy applies to a pod's connections to itself.
-	// A retry repeats all probes, and all must then match. The first ones open every tunnel at once, and may time out.
+	// A retry repeats all probes, and all must then match.
 	interpreter := connectivity.NewInterpreter(l, resources, &connectivity.InterpreterConfig{
 		ResetClusterBeforeTestCase: true, VerifyClusterStateBeforeTestCase: true,
 		KubeProbeRetries: 5, PerturbationWaitSeconds: 1, BatchJobs: true, IgnoreLoopback: true,
@@ -214,6 +219,7 @@ func run(l *lab, include []string) error {
 
 	passed, probes := 0, 0
 	for i, testCase := range cases {
+		l.batches.Store(0)
 		result := interpreter.ExecuteTestCase(testCase)
 		if result.Err != nil {
 			return fmt.Errorf("case %d, %s: %w", i+1, testCase.Description, result.Err)

@@ -296,7 +296,7 @@ impl Entry {
     }
 
     /// The client's address as the server is to see it. If one socket reaches the same endpoint by two addresses, such as those of two
-    /// Services, the later flow gets another port, as under kube-proxy. The server's replies could not be told apart otherwise.
+    /// Services, the later flow gets another port, as under kube-proxy. The server's replies would otherwise be ambiguous.
     pub(super) fn source_at(&self, endpoint: SocketAddr) -> SocketAddr {
         let Ends { mut local, remote } = self.ends;
         let table = self.flows.table.lock();
