@@ -9,6 +9,7 @@ mod programs;
 
 use std::net::{SocketAddr, UdpSocket};
 use std::process::{Child, Stdio};
+use std::sync::LazyLock;
 
 use anyhow::ensure;
 use capture::Netns;
@@ -83,7 +84,8 @@ fn ready(shared: &'static SharedLab) -> &'static Lab {
 }
 
 fn lab() -> &'static Lab {
-    ready(&SHARED)
+    static READY: LazyLock<&Lab> = LazyLock::new(|| ready(&SHARED));
+    *READY
 }
 
 /// Starts a pod in the namespace `voice`, and returns its server's address.
