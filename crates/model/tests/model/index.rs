@@ -117,3 +117,39 @@ fn errors_in_mirrors_name_the_fields_as_written() {
         ]
     );
 }
+
+#[test]
+fn a_peer_authentication_behind_an_older_one_with_its_selector_takes_over_when_that_is_deleted() {
+    let policy = |name: &str, day: u8, mode: &str| {
+        json!({
+            "apiVersion": "security.istio.io/v1", "kind": "PeerAuthentication",
+            "metadata": {"namespace": "shop", "name": name, "creationTimestamp": format!("2024-01-0{day}T00:00:00Z")},
+            "spec": {"selector": {"matchLabels": {"app": "web"}}, "mtls": {"mode": mode}},
+        })
+    };
+    let machine = json!({
+        "apiVersion": "networking.istio.io/v1", "kind": "WorkloadEntry",
+        "metadata": {"namespace": "shop", "name": "machine"},
+        "spec": {"address": "192.0.2.1", "labels": {"app": "web"}},
+    });
+    let older = policy("older", 1, "PERMISSIVE");
+    let mut index = index();
+    apply(&mut index, &[machine, policy("newer", 2, "STRICT")]);
+
+    // The workload loses its policy, and then gets it back.
+    assert_eq!(
+        apply(&mut index, std::slice::from_ref(&older))
+            .resources
+            .len(),
+        1
+    );
+    assert_eq!(
+        apply(&mut index, &[policy("newest", 3, "STRICT")])
+            .resources
+            .len(),
+        0
+    );
+    let (older, _) = Document::from(older).object();
+    let deleted = Event::Deleted(older.expect("an object").key());
+    assert_eq!(index.apply([deleted]).resources.len(), 1);
+}

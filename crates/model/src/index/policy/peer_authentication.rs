@@ -1,13 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
 //! PeerAuthentications: the mTLS mode that a workload inherits, and the policies that enforce it.
 
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use kinds::{Kind, ObjectKey};
 
 use super::targets::unmatched_scope;
 use crate::index::derived::{Derived, Resource};
-use crate::index::engine::{Derivation, Links, SelectorIndex, Table};
+use crate::index::engine::{Derivation, Links, SelectorIndex, Table, Work};
 use crate::index::findings::{Findings, add_finding};
 use crate::index::state::{Change, Component, State};
 use crate::index::workloads::service_entry::ByAge;
@@ -22,6 +23,9 @@ use crate::object::{Labels, NamespacedName, Problem};
 #[derive(Debug, Default)]
 pub(crate) struct PeerAuthentications {
     objects: Table<NamespacedName, PeerAuthentication>,
+    /// The policies that have the same selector in a namespace. The oldest comes first.
+    by_selector: BTreeMap<(Arc<str>, Labels), BTreeSet<ByAge>>,
+    /// Only the oldest policy with each selector, because no other can apply.
     selectors: SelectorIndex,
     /// The policies without a selector, by namespace. The oldest comes first.
     namespace_wide: Links<Arc<str>, ByAge>,
@@ -36,6 +40,46 @@ impl PeerAuthentications {
             .into_iter()
             .filter_map(|name| self.objects.get_key_value(name));
         policies.min_by_key(|(name, policy)| (policy.created, *name))
+    }
+
+    /// Must be called while `objects` still holds the policy's previous version.
+    fn set_selector(
+        &mut self,
+        name: &NamespacedName,
+        after: Option<&PeerAuthentication>,
+        work: &mut Work,
+    ) {
+        let place = |policy: &PeerAuthentication| {
+            let selector = (name.namespace.clone(), policy.scope.selector()?.clone());
+            Some((selector, (policy.created, name.clone())))
+        };
+        let before = self.objects.get(name).and_then(place);
+        let after = after.and_then(place);
+        if before == after {
+            return;
+        }
+
+        if let Some((selector, age)) = before
+            && let Some(policies) = self.by_selector.get_mut(&selector)
+        {
+            policies.remove(&age);
+            self.selectors.set(name, None, work);
+            match policies.first() {
+                Some((_, oldest)) => self.selectors.set(oldest, Some(&selector.1), work),
+                None => drop(self.by_selector.remove(&selector)),
+            }
+        }
+
+        if let Some((selector, age)) = after {
+            let policies = self.by_selector.entry(selector.clone()).or_default();
+            if policies.first().is_none_or(|oldest| age < *oldest) {
+                if let Some((_, newer)) = policies.first() {
+                    self.selectors.set(newer, None, work);
+                }
+                self.selectors.set(name, Some(&selector.1), work);
+            }
+            policies.insert(age);
+        }
     }
 }
 
@@ -69,7 +113,7 @@ impl Component for PeerAuthentications {
             self.namespace_wide
                 .set(&(created, name.clone()), namespace, work);
         }
-        self.selectors.set(name, selector, work);
+        self.set_selector(name, after.as_ref(), work);
         self.objects.set(name, after, work);
         work.ensure(PeerAuthenticationResource(name.clone()));
         work.ensure(StaticStrict);
