@@ -37,7 +37,7 @@ use super::state::State;
 use super::statuses::{Origin, Status, Statuses};
 use crate::output::xds::{ResourceChange, ResourceKey, ResourceVersion};
 
-pub(crate) use self::addresses::AddressIndex;
+pub(crate) use self::addresses::{AddressIndex, MAX_READ_OWNERS};
 pub(crate) use self::labels::{LabelIndex, SelectorIndex};
 pub(crate) use self::links::Links;
 pub(crate) use self::scopes::{ScopeIndex, ScopeKey};

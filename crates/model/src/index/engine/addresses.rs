@@ -13,6 +13,10 @@ use super::tracking::Tracker;
 /// A reader of an empty range depends on the longest of these prefixes that contains it.
 const PREFIX_LENGTHS: [u8; 3] = [0, 8, 16];
 
+/// Only this many owners of an address are read, and so a further one affects no reader. Otherwise each new owner would make all the
+/// others be derived again.
+pub(crate) const MAX_READ_OWNERS: usize = 64;
+
 /// Tracks single addresses for all indexes. A reader usually looks an address up in each of them, and then costs one
 /// recorded read instead of five.
 static ADDRESSES: LazyLock<Tracker> = LazyLock::new(Tracker::default);
@@ -35,10 +39,11 @@ impl<V> Default for AddressIndex<V> {
 }
 
 impl<V: Ord + Clone> AddressIndex<V> {
-    /// The owners of an address, in order.
+    /// The first [`MAX_READ_OWNERS`] owners of an address, in order.
     pub(crate) fn get(&self, ip: IpAddr) -> &[V] {
         ADDRESSES.read(ip);
-        self.owners.get(&ip).map_or(&[], Vec::as_slice)
+        let owners = self.owners.get(&ip).map_or(&[][..], Vec::as_slice);
+        &owners[..owners.len().min(MAX_READ_OWNERS)]
     }
 
     /// Whether any address of a range has an owner.
@@ -75,11 +80,15 @@ impl<V: Ord + Clone> AddressIndex<V> {
 
         for ip in before {
             let owners = self.owners.entry(*ip).or_default();
-            owners.retain(|other| other != owner);
+            if let Ok(position) = owners.binary_search(owner) {
+                owners.remove(position);
+                if position < MAX_READ_OWNERS {
+                    ADDRESSES.write(ip, work);
+                }
+            }
             if owners.is_empty() {
                 self.owners.remove(ip);
             }
-            ADDRESSES.write(ip, work);
         }
 
         for ip in after {
@@ -89,8 +98,10 @@ impl<V: Ord + Clone> AddressIndex<V> {
                 .or_insert_with(|| Vec::with_capacity(1));
             if let Err(position) = owners.binary_search(owner) {
                 owners.insert(position, owner.clone());
+                if position < MAX_READ_OWNERS {
+                    ADDRESSES.write(ip, work);
+                }
             }
-            ADDRESSES.write(ip, work);
             for length in PREFIX_LENGTHS {
                 self.prefixes.write(prefix(*ip, length), work);
             }

@@ -168,3 +168,18 @@ fn a_new_address_affects_the_readers_of_empty_ranges_around_it() {
         );
     }
 }
+
+#[test]
+fn an_owner_past_those_that_are_read_affects_no_reader() {
+    let ip = [std::net::IpAddr::from([10, 0, 0, 1])];
+    for (owner, expected) in [(0, true), (200, false)] {
+        let mut index = AddressIndex::default();
+        for earlier in 1..=64 {
+            index.replace(&earlier, &[], &ip, &mut Work::default());
+        }
+        let read = |index: &AddressIndex<u8>| assert_eq!(index.get(ip[0]).len(), 64);
+        let write =
+            |index: &mut AddressIndex<u8>, work: &mut Work| index.replace(&owner, &[], &ip, work);
+        assert_eq!(affects(&mut index, read, write), expected);
+    }
+}
