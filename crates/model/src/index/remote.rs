@@ -9,6 +9,7 @@
 //! area `workloads`. A name that no local Service has, such as `<service>-<cluster>`, gets a generated Service there, so
 //! that routes and policies can refer to it.
 
+pub(crate) mod addresses;
 mod allocate;
 mod clusters;
 pub(crate) mod derive;

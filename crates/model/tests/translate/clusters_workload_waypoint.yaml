@@ -27,3 +27,13 @@ kind: Gateway
 metadata: {name: waypoint, namespace: shop, labels: {istio.io/waypoint-for: all}}
 spec: {gatewayClassName: istio-waypoint, listeners: [{name: mesh, port: 15008, protocol: HBONE}]}
 status: {addresses: [{type: Hostname, value: waypoint.shop.svc.cluster.local}]}
+---
+apiVersion: v1
+kind: Pod
+metadata:
+  name: waypoint
+  namespace: shop
+  uid: waypoint
+  labels: {gateway.networking.k8s.io/gateway-name: waypoint, gateway.istio.io/managed: istio.io-mesh-controller}
+spec: {nodeName: node, serviceAccountName: waypoint, containers: [{name: istio-proxy}]}
+status: {podIP: 10.2.0.9, conditions: [{type: Ready, status: "True"}]}

@@ -2,15 +2,14 @@
 //! Derives the workloads of remote clusters, and what they add to a service.
 
 use std::collections::{BTreeMap, BTreeSet};
-use std::net::IpAddr;
 use std::sync::Arc;
 
-use kinds::Kind;
 use proto::workload as wire;
 use spiffe::{SpiffeId, TrustDomain};
 use wire::load_balancing::Scope;
 
-use super::clusters::{Cluster, RemoteClusters, find_cluster, remote_claimants};
+use super::addresses::{collision, is_vip_taken};
+use super::clusters::{Cluster, RemoteClusters, find_cluster};
 use super::exports::{Endpoint, ExportedService};
 use super::gateways::Entrances;
 use super::members::HeadlessMember;
@@ -20,9 +19,7 @@ use super::shared::Form;
 use super::waypoints::cluster_waypoints;
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{Derivation, Work};
-use crate::index::mesh_config::discovers;
 use crate::index::state::State;
-use crate::index::workloads::addresses::address_claimants;
 use crate::index::workloads::networks::add_sans;
 use crate::input::kubernetes::service::{Membership, Service};
 use crate::mesh::network_address;
@@ -98,13 +95,11 @@ impl Derivation for Bucket {
     }
 }
 
+/// Discovery selectors do not apply, because a proxy would dial a pod that it does not know in plaintext.
 fn mesh_pod_workload(state: &State, object: &RemoteObject, pod: &MeshPod) -> Option<Resource> {
-    // Only a namespace of this cluster has labels that its selectors can exclude.
-    let namespace = &object.name.namespace;
-    let is_published = (state.workloads.namespaces.object(namespace).is_none()
-        || discovers(state, namespace))
-        && collision(state, object, pod.addresses.iter().copied()).is_none();
-    is_published.then(|| Resource::workload(pod.message(object, state.network())))
+    collision(state, object, pod.addresses.iter().copied())
+        .is_none()
+        .then(|| Resource::workload(pod.message(object, state.network())))
 }
 
 /// The workloads of a remote object that backs a shared service.
@@ -251,44 +246,24 @@ fn on_network(state: &State, object: &RemoteObject, endpoint: &Endpoint) -> Opti
         )
     }));
 
-    let is_usable = !services.is_empty()
-        && !endpoint.has_sidecar
-        && collision(state, object, endpoint.addresses()).is_none();
-    is_usable.then(|| {
-        Resource::workload(wire::Workload {
-            services,
-            ..endpoint.workload.clone()
-        })
-    })
-}
-
-/// An address of a remote object that belongs to this cluster or to an earlier one by name, with its owner.
-pub(crate) fn collision(
-    state: &State,
-    object: &RemoteObject,
-    mut addresses: impl Iterator<Item = IpAddr>,
-) -> Option<(IpAddr, String)> {
-    let clusters = &state.remote.clusters;
-    let wins = |other: &&Arc<RemoteObject>| {
-        other.cluster < object.cluster
-            && clusters.owns_addresses(object)
-            && clusters.owns_addresses(other)
+    if services.is_empty() || endpoint.has_sidecar {
+        return None;
+    }
+    let mut workload = wire::Workload {
+        services,
+        ..endpoint.workload.clone()
     };
+    if let Some(pod) = state.remote.clusters.mesh_pods().get(object) {
+        pod.add_waypoints(object, &mut workload);
+    }
 
-    addresses.find_map(|ip| {
-        let owner = match address_claimants(state, ip).find(|local| local.is_universal(state)) {
-            Some(local) => local.to_string(),
-            None => remote_claimants(state, ip).find(wins)?.to_string(),
-        };
-        Some((ip, owner))
-    })
-}
-
-/// Whether an address belongs to anything but the Services of this name.
-pub(crate) fn is_vip_taken(state: &State, name: &NamespacedName, vip: IpAddr) -> bool {
-    let is_other = |kind: Kind, other: &NamespacedName| kind != Kind::Service || other != name;
-    address_claimants(state, vip).any(|other| is_other(other.kind, other.name))
-        || remote_claimants(state, vip).any(|other| is_other(other.kind, &other.name))
+    match collision(state, object, endpoint.addresses()) {
+        Some(collision) if collision.is_assigned => return None,
+        // It stays an endpoint, but no proxy finds it by that address.
+        Some(_) => workload.set_network_mode(wire::NetworkMode::HostNetwork),
+        None => {}
+    }
+    Some(Resource::workload(workload))
 }
 
 /// Adds the remote members to a service's message. Returns its split-horizon workloads.

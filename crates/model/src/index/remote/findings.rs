@@ -6,8 +6,9 @@ use std::sync::Arc;
 
 use kinds::Kind;
 
+use super::addresses::{Collision, collision, is_vip_taken};
 use super::clusters::{Cluster, find_cluster};
-use super::derive::{Member, collision, is_vip_taken, remote_members};
+use super::derive::{Member, remote_members};
 use super::exporter::local_topology;
 use super::exports::Endpoint;
 use super::gateways::gateways_to;
@@ -366,7 +367,8 @@ fn omission(state: &State, object: &Arc<RemoteObject>, endpoint: &Endpoint) -> O
             "{object} is left out: it has a Linkerd sidecar, which other clusters cannot reach with mutual TLS; move it to ambient mode"
         ));
     }
-    let (ip, owner) = collision(state, object, endpoint.addresses())?;
+    let Collision { ip, owner, .. } =
+        collision(state, object, endpoint.addresses()).filter(|collision| collision.is_assigned)?;
     Some(format!(
         "{object} is left out: its address {ip} belongs to {owner}, and clusters on one network need distinct ranges"
     ))

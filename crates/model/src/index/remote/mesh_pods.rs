@@ -12,12 +12,14 @@ use proto::workload as wire;
 use xxhash_rust::xxh64::xxh64;
 
 use super::object::RemoteObject;
+use super::workload_waypoints::WaypointService;
 use crate::index::engine::{Tracker, Work};
 use crate::input::istio::workload_entry;
-use crate::input::kubernetes::pod::{self, PodNetwork, PodPhase, Tunnel};
+use crate::input::kubernetes::pod::{self, Health, PodNetwork, PodPhase, Tunnel};
 use crate::mesh::{Mesh, octets};
 use crate::object::{Labels, NamespacedName};
 use crate::output::xds::workload::CanonicalNames;
+use crate::wellknown;
 
 /// The mesh pods of all clusters. One derivation publishes a whole bucket, because one for each pod would need a quarter
 /// more memory.
@@ -25,6 +27,8 @@ use crate::output::xds::workload::CanonicalNames;
 pub(crate) struct MeshPods {
     /// Each is sorted.
     buckets: BTreeMap<Bucket, Vec<(Arc<RemoteObject>, MeshPod)>>,
+    /// How many pods have each waypoint.
+    waypoint_users: BTreeMap<WaypointService, usize>,
     tracker: Tracker,
 }
 
@@ -78,6 +82,10 @@ impl MeshPods {
         if self.get(object) == after.as_ref() {
             return;
         }
+        let old_waypoint = self.get(object).and_then(|pod| pod.waypoint(object));
+        let new_waypoint = after.as_ref().and_then(|pod| pod.waypoint(object));
+        self.count_waypoint_user(old_waypoint, new_waypoint, work);
+
         let bucket = Bucket::of(object);
         self.tracker.write(object, work);
         self.tracker.write(&bucket, work);
@@ -89,6 +97,36 @@ impl MeshPods {
         pods.splice(replaced, after.map(|pod| (Arc::clone(object), pod)));
         if pods.is_empty() {
             self.buckets.remove(&bucket);
+        }
+    }
+
+    pub(super) fn has_user_of(&self, waypoint: &WaypointService) -> bool {
+        self.tracker.read(waypoint);
+        self.waypoint_users.contains_key(waypoint)
+    }
+
+    fn count_waypoint_user(
+        &mut self,
+        before: Option<WaypointService>,
+        after: Option<WaypointService>,
+        work: &mut Work,
+    ) {
+        if let Some(waypoint) = after {
+            let count = self.waypoint_users.entry(waypoint.clone()).or_default();
+            *count += 1;
+            if *count == 1 {
+                self.tracker.write(&waypoint, work);
+                work.ensure(waypoint);
+            }
+        }
+        if let Some(waypoint) = before
+            && let Some(count) = self.waypoint_users.get_mut(&waypoint)
+        {
+            *count -= 1;
+            if *count == 0 {
+                self.waypoint_users.remove(&waypoint);
+                self.tracker.write(&waypoint, work);
+            }
         }
     }
 }
@@ -108,8 +146,12 @@ pub(crate) struct Template {
     pub(crate) names: CanonicalNames,
     /// False for a deployed waypoint, which accepts tunnels only for its services.
     pub(crate) has_tunnel: bool,
-    /// The waypoint for its address.
-    pub(crate) waypoint: Option<Box<wire::GatewayAddress>>,
+    /// The Gateway of its own cluster that is the waypoint for its address.
+    pub(crate) waypoint: Option<NamespacedName>,
+    /// The name of the Gateway whose ready waypoint it is.
+    pub(crate) serves: Option<Arc<str>>,
+    /// The creation time of a machine.
+    pub(crate) created: Option<i64>,
 }
 
 impl MeshPod {
@@ -119,7 +161,7 @@ impl MeshPod {
         object: &Object,
         mesh: &Mesh,
         network: &str,
-        waypoint_for: impl FnOnce(&Labels) -> Option<wire::GatewayAddress>,
+        waypoint_for: impl FnOnce(&Labels) -> Option<NamespacedName>,
     ) -> Option<Self> {
         let (addresses, template) = match object {
             Object::Pod(object) => {
@@ -130,13 +172,20 @@ impl MeshPod {
                 if !is_in_mesh || pod.phase != PodPhase::Active || pod.network != PodNetwork::Own {
                     return None;
                 }
+                let is_ready_waypoint =
+                    pod.is_waypoint() && !pod.runs_gateway && pod.health == Health::Ready;
+                let gateway = pod.labels.get(wellknown::GATEWAY_NAME);
                 let template = Template {
                     trust_domain: mesh.wire_trust_domain(),
                     service_account: pod.service_account.to_string(),
                     names: CanonicalNames::from_labels(&pod.labels, &pod.workload_name),
                     workload_name: pod.workload_name.to_string(),
                     has_tunnel,
-                    waypoint: waypoint_for(&pod.labels).map(Box::new),
+                    waypoint: waypoint_for(&pod.labels),
+                    serves: gateway
+                        .filter(|_| is_ready_waypoint)
+                        .map(|name| name.as_str().into()),
+                    created: None,
                 };
                 (pod.addresses, template)
             }
@@ -157,7 +206,9 @@ impl MeshPod {
                     names: CanonicalNames::from_labels(&endpoint.labels, &entry.workload_name),
                     workload_name: entry.workload_name.clone(),
                     has_tunnel: true,
-                    waypoint: waypoint_for(&endpoint.labels).map(Box::new),
+                    waypoint: waypoint_for(&endpoint.labels),
+                    serves: None,
+                    created: entry.created,
                 };
                 (Vec::from_iter(endpoint.ip()), template)
             }
@@ -182,7 +233,7 @@ impl MeshPod {
         } else {
             wire::TunnelProtocol::None
         };
-        wire::Workload {
+        let mut workload = wire::Workload {
             uid: uid(cluster, *kind, name),
             name: name.name.to_string(),
             namespace: name.namespace.to_string(),
@@ -196,9 +247,29 @@ impl MeshPod {
             workload_type: wire::WorkloadType::Pod.into(),
             workload_name: template.workload_name.clone(),
             cluster_id: cluster.to_string(),
-            waypoint: template.waypoint.as_deref().cloned(),
             ..wire::Workload::default()
+        };
+        self.add_waypoints(object, &mut workload);
+        workload
+    }
+
+    /// Names the waypoint that it has, and makes it an endpoint of the one that it is.
+    pub(super) fn add_waypoints(&self, object: &RemoteObject, workload: &mut wire::Workload) {
+        workload.waypoint = self.waypoint(object).map(|waypoint| waypoint.address());
+        if let Some(name) = &self.template.serves {
+            let served = WaypointService {
+                cluster: Arc::clone(&object.cluster),
+                gateway: NamespacedName::new(object.name.namespace.clone(), name.clone()),
+            };
+            served.add_endpoint(workload);
         }
+    }
+
+    fn waypoint(&self, object: &RemoteObject) -> Option<WaypointService> {
+        Some(WaypointService {
+            cluster: Arc::clone(&object.cluster),
+            gateway: self.template.waypoint.clone()?,
+        })
     }
 }
 

@@ -70,8 +70,12 @@ struct StoredMeshWorkload {
     /// The addresses of each, separated by commas.
     #[prost(btree_map = "string, string", tag = "9")]
     pods: BTreeMap<String, String>,
-    #[prost(message, optional, tag = "10")]
-    waypoint: Option<wire::GatewayAddress>,
+    #[prost(string, optional, tag = "11")]
+    waypoint: Option<String>,
+    #[prost(string, optional, tag = "12")]
+    serves: Option<String>,
+    #[prost(int64, optional, tag = "13")]
+    created: Option<i64>,
 }
 
 /// An east-west gateway. Here and below, a name is `namespace/name`.
@@ -218,7 +222,9 @@ fn stored_mesh_workloads<'a>(
             canonical_name: template.names.canonical.clone(),
             canonical_revision: template.names.revision.clone(),
             has_tunnel: template.has_tunnel,
-            waypoint: template.waypoint.as_deref().cloned(),
+            waypoint: template.waypoint.as_ref().map(ToString::to_string),
+            serves: template.serves.as_deref().map(str::to_owned),
+            created: template.created,
             pods: pods.collect(),
         }
     });
@@ -241,7 +247,9 @@ fn restore_mesh_workload(
             revision: stored.canonical_revision,
         },
         has_tunnel: stored.has_tunnel,
-        waypoint: stored.waypoint.map(Box::new),
+        waypoint: stored.waypoint.map(parse_name).transpose()?,
+        serves: stored.serves.map(Arc::from),
+        created: stored.created,
     });
 
     for (name, addresses) in stored.pods {

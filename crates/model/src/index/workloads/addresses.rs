@@ -16,15 +16,14 @@ use super::binding::bind_workload;
 use super::hosts::is_public;
 use super::networks::remote_network;
 use super::service_entry::ByAge;
+use crate::index::engine::MAX_READ_OWNERS;
+use crate::index::remote::addresses::remote_owner;
 use crate::index::state::State;
 use crate::input::istio::endpoint::Endpoint;
 use crate::input::istio::service_entry::ServiceEntry;
 use crate::input::kubernetes::pod::Tunnel;
 use crate::input::waypoint::WaypointChoice;
 use crate::object::NamespacedName;
-
-/// Each claim is compared with this many of the strongest ones, which bounds its cost. Their namespaces could own the address anyway.
-const MAX_COMPARED_CLAIMS: usize = 64;
 
 /// An object of this cluster that claims an address.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -34,8 +33,17 @@ pub(crate) struct Claimant<'a> {
 }
 
 impl Claimant<'_> {
-    fn is_assigned(self) -> bool {
+    pub(crate) fn is_assigned(self) -> bool {
         matches!(self.kind, Kind::Pod | Kind::Service)
+    }
+
+    /// The creation time of a ServiceEntry or WorkloadEntry.
+    pub(crate) fn created(self, state: &State) -> Option<i64> {
+        match self.kind {
+            Kind::ServiceEntry => state.workloads.entries.get(self.name)?.created,
+            Kind::WorkloadEntry => state.workloads.workload_entries.get(self.name)?.created,
+            _ => None,
+        }
     }
 
     /// Whether its claim applies to all clients of this network.
@@ -61,7 +69,7 @@ impl fmt::Display for Claimant<'_> {
     }
 }
 
-/// The claimants of an address, the strongest first.
+/// The strongest claimants of an address, in order. The namespaces of these could own the address anyway, so others do not matter.
 pub(crate) fn address_claimants(state: &State, ip: IpAddr) -> impl Iterator<Item = Claimant<'_>> {
     let workloads = &state.workloads;
     let pods = workloads
@@ -105,13 +113,12 @@ pub(crate) fn address_claimants(state: &State, ip: IpAddr) -> impl Iterator<Item
             }),
         }
     });
-    pods.chain(services).chain(declared)
+    pods.chain(services).chain(declared).take(MAX_READ_OWNERS)
 }
 
 /// The first claim on `ip` that applies to all clients, if it ranks before `own`.
 fn stronger_claim<'s>(state: &'s State, own: Claimant<'_>, ip: IpAddr) -> Option<Claimant<'s>> {
-    let claimants = address_claimants(state, ip).take(MAX_COMPARED_CLAIMS);
-    let mut earlier = claimants.take_while(|other| *other != own);
+    let mut earlier = address_claimants(state, ip).take_while(|other| *other != own);
     earlier.find(|other| other.is_universal(state))
 }
 
@@ -126,14 +133,16 @@ fn is_protected(
     entry.tunnel != Tunnel::None || waypoint().gateways().next().is_some()
 }
 
-/// A conflict message if an older entry of another namespace has a protected endpoint with this address. Proxies know
-/// no creation times of endpoints, so the newer claim must not reach them.
-pub(crate) fn older_endpoint(
-    state: &State,
-    own: Claimant<'_>,
-    created: Option<i64>,
-    ip: IpAddr,
-) -> Option<String> {
+/// A conflict message if the address is that of a linked cluster's pod or older machine, or of a protected endpoint of another
+/// namespace's older entry. Proxies know no creation times of these, so the newer claim must not reach them.
+pub(crate) fn older_endpoint(state: &State, own: Claimant<'_>, ip: IpAddr) -> Option<String> {
+    if let Some(owner) = remote_owner(state, own, ip) {
+        return Some(format!(
+            "{ip} belongs to {owner}: connections to it go there"
+        ));
+    }
+
+    let created = own.created(state);
     let entries = &state.workloads.entries;
     let is_older = |(other_created, other): &&ByAge| {
         *other_created < created
@@ -143,7 +152,6 @@ pub(crate) fn older_endpoint(
         .by_endpoint_address()
         .get(ip)
         .iter()
-        .take(MAX_COMPARED_CLAIMS)
         .take_while(is_older);
 
     let (_, owner) = older
@@ -220,7 +228,7 @@ pub(crate) fn resolve_vips(
         }
 
         if is_public(state, name, entry)
-            && let Some(conflict) = older_endpoint(state, own, entry.created, ip)
+            && let Some(conflict) = older_endpoint(state, own, ip)
         {
             resolved.conflicts.push(conflict);
             continue;
@@ -267,15 +275,10 @@ pub(crate) fn address_conflict(
         kind: Kind::WorkloadEntry,
         name,
     };
-    let created = state
-        .workloads
-        .workload_entries
-        .get(name)
-        .and_then(|entry| entry.created);
 
     let owner = stronger_claim(state, own, ip)
         .filter(|owner| owner.is_assigned() || owner.name.namespace != name.namespace);
     owner
         .map(|owner| format!("{ip} belongs to {owner}: connections to it go there"))
-        .or_else(|| older_endpoint(state, own, created, ip))
+        .or_else(|| older_endpoint(state, own, ip))
 }

@@ -63,6 +63,10 @@ impl ServiceEntries {
         self.objects.get(name)
     }
 
+    pub(crate) fn objects(&self) -> &Table<NamespacedName, ServiceEntry> {
+        &self.objects
+    }
+
     pub(crate) fn labels(&self) -> &LabelIndex {
         &self.labels
     }

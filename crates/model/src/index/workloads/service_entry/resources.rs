@@ -361,10 +361,7 @@ fn inline_workloads(
         let ip = endpoint
             .ip()
             .filter(|_| remote_network(state, endpoint).is_none());
-        if ip
-            .and_then(|ip| older_endpoint(state, own, entry.created, ip))
-            .is_some()
-        {
+        if ip.and_then(|ip| older_endpoint(state, own, ip)).is_some() {
             message.set_network_mode(NetworkMode::HostNetwork);
         }
         Resource::workload(message)
