@@ -164,7 +164,16 @@ impl ControlPlane {
             mesh.query(AdminRequest::Get(PATHS))
                 .map_err(|error| error.to_string())
         });
-        let probe: Probe = self.page(PROBE)?;
+        let probe: Probe = self.page(PROBE).map_err(|mut error| {
+            if error.cause.contains("404 Not Found") {
+                error.cause = format!(
+                    "cluster {} does not run Culvert's control plane, so it cannot be checked: \
+                     check the others without it, and run `istioctl remote-clusters` there",
+                    clusters[0].id
+                );
+            }
+            error
+        })?;
         let policies = mesh.map(|mesh| policies::read(&mesh.cluster, &probe.waypoint_services));
         Ok(Report {
             clusters,

@@ -6,7 +6,7 @@
 
 use std::fs::File;
 use std::path::Path;
-use std::process::{Child, Command};
+use std::process::{Child, Command, Output};
 
 use anyhow::{Context as _, Result, ensure};
 use e2e::handle::{HANG_TIMEOUT, Lab, SharedLab, eventually};
@@ -16,6 +16,8 @@ use serde_json::Value;
 use super::fixture::{ANY, CLIENT_ID, VAULT, VAULT_ID, responders, wait_for_pod};
 
 const ISTIO: Cluster = Cluster::Second;
+
+const LINK: &str = "cluster link --context cluster-2 --remote-context cluster-1 --for-istiod";
 
 const VARIABLES: [&str; 8] = [
     "REVISION=default",
@@ -39,6 +41,16 @@ data:
     serviceScopeConfigs: [{servicesSelector: {matchLabels: {istio.io/global: 'true'}}, scope: GLOBAL}]
 ";
 
+fn ambient(lab: &Lab, arguments: &str) -> Result<Output> {
+    let record: Value = e2e::state::read_json(&lab.state().record())?;
+    let directory = record["bin_dir"].as_str().context("no bin_dir")?;
+    let output = Command::new(Path::new(directory).join("ambient"))
+        .args(arguments.split(' '))
+        .arg(format!("--lab={}", lab.name()))
+        .output()?;
+    Ok(output)
+}
+
 /// The running istiod, in the place of the second cluster's control plane.
 struct Istiod(Child);
 
@@ -49,14 +61,7 @@ impl Istiod {
             .context("set ISTIO_BIN to a directory with pilot-discovery")?;
         let state = lab.state().for_cluster(ISTIO);
 
-        let record: Value = e2e::state::read_json(&state.record())?;
-        let link = Command::new(Path::new(record["bin_dir"].as_str().unwrap()).join("ambient"))
-            .args(
-                "cluster link --context cluster-2 --remote-context cluster-1 --for-istiod"
-                    .split(' '),
-            )
-            .arg(format!("--lab={}", lab.name()))
-            .output()?;
+        let link = ambient(lab, LINK)?;
         ensure!(link.status.success(), "{link:?}");
         lab.in_cluster(ISTIO).apply(MESH_CONFIG)?;
         lab.keep_down(ISTIO.daemon())?;
@@ -142,6 +147,16 @@ fn on_one_network_each_cluster_calls_the_other() -> Result<()> {
         entry.is("src.identity", CLIENT_ID)
     })?;
     lab.require_denied("shop/stranger", &["echo", &format!("{VAULT}:9000")])?;
+
+    let check = ambient(
+        lab,
+        "cluster check --context cluster-1 --remote-context cluster-2",
+    )?;
+    let message = String::from_utf8_lossy(&check.stderr);
+    assert!(
+        message.contains("does not run Culvert's control plane"),
+        "{check:?}"
+    );
     Ok(())
 }
 
@@ -150,5 +165,10 @@ fn across_networks_istiod_finds_the_east_west_gateway() -> Result<()> {
     let shared = shared_lab(Layout::TwoNetworks, "mixed");
     let lab = shared.lab();
     let _istiod = Istiod::start(lab)?;
+    check_calls_to_culvert(lab)?;
+
+    let rotation = ambient(lab, &format!("{LINK} --rotate"))?;
+    ensure!(rotation.status.success(), "{rotation:?}");
+    lab.kill("ztunnel-b")?;
     check_calls_to_culvert(lab)
 }

@@ -233,6 +233,13 @@ pub(super) fn link(args: &LinkArgs) -> CommandResult {
         .or(istiod_account)
         .or(last_account)
         .unwrap_or(READER);
+    if account == ISTIOD_READER && !args.for_istiod {
+        note(format_args!(
+            "the link keeps the account {ISTIOD_READER}, which reads all Secrets: \
+             if this cluster no longer runs istiod, set --service-account {READER}"
+        ));
+    }
+    let is_for_istiod = args.for_istiod || account == ISTIOD_READER;
     let is_new = args.rotate || last_account != Some(account);
     let number = last
         .map_or(0, objects::token_number)
@@ -260,6 +267,13 @@ pub(super) fn link(args: &LinkArgs) -> CommandResult {
         }
         // JSON is valid YAML, so `kubectl apply` accepts it.
         return Ok((pretty_json(&secret), ExitCode::SUCCESS));
+    }
+    // istiod stops reading a cluster whose Secret is updated, until it restarts.
+    if is_for_istiod
+        && (is_new || args.server.is_some() || args.tls_server_name.is_some())
+        && let Some(old) = local.find(&objects::secret_name(&cluster))?
+    {
+        local.delete(&old)?;
     }
     local.cluster.apply_forced(&secret)?;
     let revoked = revoke(&remote, &tokens)?;
