@@ -3,8 +3,8 @@
 //!
 //! The rules outlive the command and ztunnel, so connections are refused while ztunnel is down.
 
-mod bridges;
 mod host;
+mod resolver;
 
 use std::fmt::Display;
 use std::net::IpAddr;
@@ -66,6 +66,12 @@ pub struct Options {
     /// ztunnel's certificate directory. A machine that has a certificate has joined the mesh, so a conflict does not stop its capture
     #[arg(long, env = "OUTPUT_CERTS", value_name = "DIR")]
     certificates: Option<PathBuf>,
+    /// ztunnel's control plane. It is a conflict if ztunnel has no DNS server for its name
+    #[arg(long, env = "XDS_ADDRESS", value_name = "URL", default_value = "")]
+    control_plane: String,
+    /// The file that lists ztunnel's DNS servers, if that is not the default
+    #[arg(long, env = "RESOLV_CONF", value_name = "FILE")]
+    resolv_conf: Option<PathBuf>,
 }
 
 /// Values separated by commas. It may be empty.
@@ -141,11 +147,12 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<String> {
 
 fn apply(netns: &Netns, options: &Options) -> anyhow::Result<String> {
     let mut plan = MachineOptions::from(options);
-    let host =
-        Host::read(&plan.inbound.ranges).context("reading the machine's rules and routes")?;
+    let host = Host::read().context("reading the machine's rules and routes")?;
+    let conflicts = host.conflicts.iter().map(ToString::to_string);
+    let unresolvable = resolver::check(&options.control_plane, options.resolv_conf.as_deref());
     let mut report = Vec::from_iter(
-        host.conflicts
-            .iter()
+        conflicts
+            .chain(unresolvable.map(|conflict| conflict.to_string()))
             .map(|conflict| format!("conflict: {conflict}")),
     );
 

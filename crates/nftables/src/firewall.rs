@@ -8,6 +8,9 @@ use netlink_bindings::nftables::{ExprListAttrs, ExprOps, IterableExprAttrs, Nfge
 use crate::NftError;
 use crate::ruleset::{ACCEPT, KernelChain, Ruleset, text};
 
+/// `NF_INET_INGRESS`. It also stands for the hooks of a device or a bridge that a packet passes on its way to the host.
+pub const INGRESS: i32 = 5;
+
 /// A table of nftables or iptables.
 #[derive(Debug, Default)]
 pub struct Table {
@@ -129,6 +132,8 @@ pub fn read() -> Result<Vec<Table>, NftError> {
         ("inet", libc::NFPROTO_INET),
         ("ip", libc::NFPROTO_IPV4),
         ("ip6", libc::NFPROTO_IPV6),
+        ("netdev", libc::NFPROTO_NETDEV),
+        ("bridge", libc::NFPROTO_BRIDGE),
     ];
     let mut found = Vec::new();
     for (family, number) in families {
@@ -146,7 +151,7 @@ pub fn read() -> Result<Vec<Table>, NftError> {
                     chains: table
                         .chains
                         .into_iter()
-                        .map(|(name, chain)| (name, outline(&chain)))
+                        .map(|(name, chain)| (name, outline(&chain, number)))
                         .collect(),
                 }),
         );
@@ -154,7 +159,7 @@ pub fn read() -> Result<Vec<Table>, NftError> {
     Ok(found)
 }
 
-fn outline(chain: &KernelChain) -> Chain {
+fn outline(chain: &KernelChain, family: i32) -> Chain {
     let rules = chain.rules.iter().map(|expressions| {
         let mut rule = Rule::default();
         let expressions = Vec::from_iter(ExprListAttrs::new(expressions).get_elem());
@@ -168,8 +173,14 @@ fn outline(chain: &KernelChain) -> Chain {
     });
 
     let base = chain.base.as_ref();
+    let hook = base.and_then(|base| match (family, base.hook.cast_signed()) {
+        (libc::NFPROTO_NETDEV, libc::NF_NETDEV_INGRESS)
+        | (libc::NFPROTO_BRIDGE, libc::NF_BR_PRE_ROUTING | libc::NF_BR_LOCAL_IN) => Some(INGRESS),
+        (libc::NFPROTO_NETDEV | libc::NFPROTO_BRIDGE, _) => None,
+        (_, hook) => Some(hook),
+    });
     Chain {
-        hook: base.map(|base| base.hook.cast_signed()),
+        hook,
         is_filter: base.is_some_and(|base| base.kind == "filter"),
         is_nat: base.is_some_and(|base| base.kind == "nat"),
         follows_nat: base.is_some_and(|base| base.priority >= libc::NF_IP_PRI_NAT_DST),

@@ -26,6 +26,8 @@ const FORWARD: usize = libc::NF_INET_FORWARD as usize;
 struct Layout {
     /// The input and output interface, followed by their masks.
     interfaces: usize,
+    /// The flags that invert conditions.
+    inverted: usize,
     /// `target_offset` and `next_offset`.
     offsets: usize,
     /// The extensions' matches follow.
@@ -37,11 +39,13 @@ impl Layout {
         match version {
             Version::V4 => Self {
                 interfaces: 16,
+                inverted: 83,
                 offsets: 88,
                 size: 112,
             },
             Version::V6 => Self {
                 interfaces: 64,
+                inverted: 132,
                 offsets: 140,
                 size: 168,
             },
@@ -148,12 +152,22 @@ fn outline_rule(entries: &[Entry<'_>], entry: &Entry<'_>, version: Version) -> f
         matches_source: header
             .get(layout.interfaces / 2)
             .is_some_and(|byte| *byte != 0),
+        destination: destination_prefix(header, &layout).unwrap_or_default(),
         matches_arrival: has_interface || firewall::ARRIVAL_MATCHES.iter().any(has_match),
         matches_owner: firewall::OWNER_MATCHES.iter().any(has_match),
         ..firewall::Rule::default()
     };
     rule.add_target(entry.target);
     rule
+}
+
+/// The whole bytes of the destination that a rule requires. The header starts with two addresses and their masks.
+fn destination_prefix(header: &[u8], layout: &Layout) -> Option<Vec<u8>> {
+    const INVERTED_DESTINATION: u8 = 0x10;
+    let mut fields = header.chunks(layout.interfaces / 4);
+    let (address, mask) = (fields.nth(1)?, fields.nth(1)?);
+    let length = mask.iter().take_while(|byte| **byte == 0xff).count();
+    (header.get(layout.inverted)? & INVERTED_DESTINATION == 0).then(|| address[..length].to_vec())
 }
 
 /// The table without these chains and the jumps to them.

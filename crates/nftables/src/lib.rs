@@ -139,6 +139,13 @@ pub fn apply(tables: &[Table], owned: &[&str]) -> Result<ApplyOutcome, NftError>
     })
 }
 
+/// Replaces a table with a new one in one transaction. Of the hooks with the same priority, the newest runs first.
+pub fn recreate(table: &Table) -> Result<(), NftError> {
+    let mut transaction = Transaction::default();
+    transaction.put_table(table, PutMode::Recreate);
+    transaction.commit()
+}
+
 /// Installs the table of this name, or deletes it.
 pub fn apply_or_remove(name: &str, table: Option<Table>) -> Result<(), NftError> {
     match table {

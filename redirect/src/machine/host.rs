@@ -8,7 +8,6 @@ use capture::contract::{
     CONNECTION_MARK, MANGLE_TABLE, NAT_TABLE, ORIGINAL_SOURCE_MARK, PACKET_MARK, RAW_TABLE,
 };
 use capture::xtables;
-use ipnet::IpNet;
 use libc::{
     NF_INET_FORWARD as FORWARD, NF_INET_LOCAL_IN as INPUT, NF_INET_LOCAL_OUT as OUTPUT,
     NF_INET_POST_ROUTING as POSTROUTING, NF_INET_PRE_ROUTING as PREROUTING,
@@ -16,7 +15,6 @@ use libc::{
 use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::SockaddrStorage;
 
-use super::bridges::{self, FilteredBridge};
 use crate::rules::istio::{IstioRules, SIDECAR_CHAINS, version};
 use crate::rules::model::Family;
 use crate::rules::nftables;
@@ -34,8 +32,6 @@ const DOCKER_USER: &str = "DOCKER-USER";
 pub(super) enum Conflict {
     #[error(transparent)]
     Routing(RouteConflict),
-    #[error(transparent)]
-    Bridge(FilteredBridge),
     #[error("Istio's iptables rules capture this machine; stop its agent and remove them")]
     Istio,
     #[error(
@@ -99,18 +95,17 @@ pub(super) struct Host {
 }
 
 impl Host {
-    /// Connections from the ranges in `excluded` are not captured.
-    pub(super) fn read(excluded: &[IpNet]) -> anyhow::Result<Self> {
+    pub(super) fn read() -> anyhow::Result<Self> {
         let marks = [PACKET_MARK, ORIGINAL_SOURCE_MARK, CONNECTION_MARK].map(|mark| mark.value);
         let routing = routes::conflicts(&FAMILIES.map(machine_routing), &marks)?;
         let mut conflicts = Vec::from_iter(routing.into_iter().map(Conflict::Routing));
         if !IstioRules::find(SIDECAR_CHAINS)?.is_empty() {
             conflicts.push(Conflict::Istio);
         }
-        conflicts.extend(bridges::find(excluded)?.into_iter().map(Conflict::Bridge));
 
         let tables = read_tables()?;
-        conflicts.extend(forwarding_conflicts(&tables, &own_addresses()?));
+        let addresses = own_addresses()?;
+        conflicts.extend(forwarding_conflicts(&tables, &addresses));
         conflicts.extend(loopback_conflict(&tables));
         conflicts.extend(published_port_conflicts(&tables));
         conflicts.extend(outbound_conflicts(&tables));
@@ -121,7 +116,10 @@ impl Host {
             })
             .chain(
                 chains(&tables, PREROUTING)
-                    .filter(|found| found.chain.drops || found.has(is_own_refusal)),
+                    .chain(chains(&tables, firewall::INGRESS))
+                    .filter(|found| {
+                        found.chain.drops || found.has(|rule| may_close_port(rule, &addresses))
+                    }),
             )
             .map(|found| found.to_string())
             .collect();
@@ -251,14 +249,30 @@ fn own_addresses() -> nix::Result<Vec<Vec<u8>>> {
 
 /// Docker's own restrictions name one of its bridges, or protect a loopback address.
 fn is_dockers(rule: &Rule) -> bool {
-    rule.mentions("docker")
-        || rule.mentions("br-")
+    // The bridge of a user-defined network has twelve digits of its ID.
+    let is_bridge_name = |name: &[u8]| {
+        name.strip_prefix(b"br-")
+            .is_some_and(|id| id.iter().all(u8::is_ascii_hexdigit))
+    };
+    rule.mentions("docker0\0")
+        || rule.mentions("docker_gwbridge\0")
+        || rule.encoded.windows(15).any(is_bridge_name)
         || rule.matches_loopback && rule.mentions("\x7f\0\0")
 }
 
 /// Whether it is the administrator's, and may refuse.
 fn is_own_refusal(rule: &Rule) -> bool {
     rule.may_refuse() && !is_dockers(rule)
+}
+
+/// Whether a rule before the routing decision may refuse connections to the machine. Docker's name a container's or a loopback address.
+fn may_close_port(rule: &Rule, addresses: &[Vec<u8>]) -> bool {
+    let mut reachable = addresses
+        .iter()
+        .filter(|address| !address.starts_with(&[127]));
+    let is_for_machine = rule.destination.is_empty()
+        || reachable.any(|address| address.starts_with(&rule.destination));
+    rule.may_refuse() && (is_for_machine || !is_dockers(rule))
 }
 
 /// A firewall that decides by the interface, or by default, must have a rule for `lo`.

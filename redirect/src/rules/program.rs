@@ -147,7 +147,14 @@ pub fn remove(netns: &Netns) -> Result<(), ProgramError> {
 /// Applies a machine's plan, and removes the routing that earlier releases gave a machine.
 pub fn apply_machine(netns: &Netns, plan: &PodPlan) -> Result<(), ProgramError> {
     apply(netns, plan)?;
-    in_netns(netns, || {
+    let mangle = plan
+        .tables
+        .iter()
+        .find(|table| table.name == MANGLE_TABLE)
+        .cloned();
+    in_netns(netns, move || {
+        // Its chain for bridges must be newer than the hooks of `br_netfilter`.
+        mangle.as_ref().map(nftables::recreate).transpose()?;
         Ok(routes::remove_if_selected(&FAMILIES.map(plan::routing))?)
     })
 }

@@ -41,8 +41,12 @@ pub(super) fn unit_path(text: &str) -> Result<String, String> {
 }
 
 /// The systemd units, by file name.
-pub(super) fn units(install_dir: &str, bin_dir: &str) -> [(&'static str, String); 2] {
+pub(super) fn units(install_dir: &str, bin_dir: &str) -> [(&'static str, String); 3] {
     [
+        (
+            "culvert-bridges.service",
+            include_str!("culvert-bridges.service"),
+        ),
         (
             "culvert-capture.service",
             include_str!("culvert-capture.service"),

@@ -29,7 +29,7 @@ fn a_machine_stays_a_normal_host() -> Result<()> {
 
     keeps_its_firewall(&mut machine)?;
     drops_untracked_connections()?;
-    serves_a_published_port()?;
+    serves_a_container(&machine)?;
     keeps_its_routes_and_reports_conflicts(&mut machine)
 }
 
@@ -93,7 +93,7 @@ fn drops_untracked_connections() -> Result<()> {
 }
 
 /// With the rules that Docker adds after the mesh's.
-fn serves_a_published_port() -> Result<()> {
+fn serves_a_container(machine: &Machine) -> Result<()> {
     let pid_file = lab().state().root().join("container-pid");
     let e2e = env!("CARGO_BIN_EXE_e2e");
     let serve = format!("echo $$ > {}; exec {e2e} serve echo=80", pid_file.display());
@@ -103,7 +103,9 @@ fn serves_a_published_port() -> Result<()> {
         Ok(std::fs::read_to_string(&pid_file)?.trim().parse()?)
     })?;
     shell(&format!(
-        "ip link add bridge0 type veth peer name eth9 netns {pid}; ip address add 10.77.9.1/24 dev bridge0; ip link set bridge0 up
+        "ip link add bridge0 type bridge; ip address add 10.77.9.1/24 dev bridge0; ip link set bridge0 up
+        echo 1 > /proc/sys/net/bridge/bridge-nf-call-iptables
+        ip link add veth9 type veth peer name eth9 netns {pid}; ip link set veth9 master bridge0 up
         nsenter -t {pid} -n sh -ec 'ip address add 10.77.9.2/24 dev eth9; ip link set eth9 up; ip route add default via 10.77.9.1'
         echo 1 > /proc/sys/net/ipv4/ip_forward
         for hook in prerouting output; do
@@ -111,6 +113,9 @@ fn serves_a_published_port() -> Result<()> {
         done
         nft 'table ip containers {{ chain postrouting {{ type nat hook postrouting priority 100; ip saddr 10.77.9.0/24 masquerade; }}; }}'"
     ))?;
+
+    // As `culvert-bridges.service` does.
+    shell(machine.unit("ExecStartPre")?.trim_start_matches('+'))?;
 
     // Both pass ztunnel, and so its policies.
     let published = own(PUBLISHED).to_string();
@@ -123,12 +128,17 @@ fn serves_a_published_port() -> Result<()> {
 
     let mut server = lab().exec_command("resolver", &["serve", &format!("echo={ECHO}")]);
     let _server = Process(server.spawn()?);
-    eventually("the container's outbound connection", HANG_TIMEOUT, || {
-        let outside = format!("{}/{ECHO}", resolver().v4);
-        shell(&format!(
-            "nsenter -t {pid} -n bash -ec 'exec 3<>/dev/tcp/{outside}; echo ping >&3; read -t 5 line <&3'"
-        ))
-    })?;
+    for server in [resolver().v4.to_string(), "10.77.9.1".to_owned()] {
+        eventually(
+            &format!("the container's connection to {server}"),
+            HANG_TIMEOUT,
+            || {
+                shell(&format!(
+                    "nsenter -t {pid} -n bash -ec 'exec 3<>/dev/tcp/{server}/{ECHO}; echo ping >&3; read -t 5 line <&3'"
+                ))
+            },
+        )?;
+    }
     shell("nft delete table ip containers; ip link delete bridge0").map(drop)
 }
 
@@ -174,10 +184,17 @@ fn reports_conflicting_rules(redirect: &str) -> Result<()> {
         $T -t nat -A DOCKER -p tcp --dport 80 -j DNAT --to 10.77.9.2
         $T -N DOCKER; $T -N DOCKER-USER; $T -A FORWARD -j DOCKER-USER; $T -A FORWARD -j DOCKER; $T -A DOCKER ! -i docker0 -o docker0 -j DROP; $T -P FORWARD DROP
         $T -t raw -A PREROUTING ! -i docker0 -d 10.77.9.2 -j DROP; echo 1 >/proc/sys/net/ipv4/ip_forward";
-    const BRIDGE: &str = "ip link add br0 type bridge; ip address add 172.17.0.1/16 dev br0; echo 1 >/proc/sys/net/bridge/bridge-nf-call-iptables";
     let own_rule = |hook: &str, rule: &str| {
         format!(
             "nft 'table inet own {{ chain c {{ type filter hook {hook} priority 0; {rule}; }}; }}'"
+        )
+    };
+
+    let resolver_on = |server: &str, control_plane: &str| {
+        let file = lab().state().root().join("machine-resolv.conf");
+        let file = file.display();
+        format!(
+            "echo nameserver {server} >{file}; export RESOLV_CONF={file} XDS_ADDRESS={control_plane}"
         )
     };
 
@@ -189,6 +206,7 @@ fn reports_conflicting_rules(redirect: &str) -> Result<()> {
     };
 
     for (rules, expected) in [
+        ("true", "are installed"),
         (
             &*(forward("-s 10.0.0.1", "-s 10.0.0.1") + "; $T -P FORWARD ACCEPT"),
             "are installed",
@@ -279,13 +297,36 @@ fn reports_conflicting_rules(redirect: &str) -> Result<()> {
             "echo 1 >/proc/sys/net/ipv4/conf/all/src_valid_mark",
             "src_valid_mark is 1",
         ),
-        (BRIDGE, "over the bridge br0 would be dropped"),
         (
-            &format!("{BRIDGE}; export EXCLUDE_INBOUND_IP_RANGES=172.16.0.0/12"),
+            "$T -t raw -A PREROUTING -p tcp --dport 25 -m comment --comment docker0 -j DROP",
+            "sees only port 15008",
+        ),
+        (
+            "$T -t raw -A PREROUTING -i br-ex -d 192.0.2.1 -j DROP",
+            "sees only port 15008",
+        ),
+        (
+            &own_rule("ingress device lo", "tcp dport 25 drop"),
+            "sees only port 15008",
+        ),
+        (
+            &own_rule("ingress device lo", "tcp dport 25 drop").replace("inet", "netdev"),
+            "sees only port 15008",
+        ),
+        (
+            &own_rule("input", "tcp dport 25 drop").replace("inet", "bridge"),
+            "sees only port 15008",
+        ),
+        (
+            &resolver_on("127.0.0.1", "https://cp.example:15012"),
+            "lists only loopback servers",
+        ),
+        (
+            &resolver_on("127.0.0.1", "https://192.0.2.1:15012"),
             "are installed",
         ),
         (
-            &format!("{BRIDGE}; echo 0 >/proc/sys/net/bridge/bridge-nf-call-iptables"),
+            &resolver_on("192.0.2.53", "https://cp.example:15012"),
             "are installed",
         ),
         ("$T -P OUTPUT DROP", "refuses outbound"),
@@ -301,6 +342,10 @@ fn reports_conflicting_rules(redirect: &str) -> Result<()> {
             let report =
                 lab().run_ok(&["exec", HOST, "--", "unshare", "-n", "sh", "-ec", &script])?;
             ensure!(report.contains(expected), "{program}: {rules}: {report}");
+            ensure!(
+                rules != "true" || !report.contains("warning"),
+                "{program}: Docker alone: {report}"
+            );
         }
     }
     Ok(())

@@ -18,7 +18,9 @@ use super::{
     DNS_ZONE, Dns, Families, PodPlan, Routing, Skipped, families, original_source_zone,
     outbound_rules, pod_chains, routing, rule,
 };
-use crate::rules::model::{Action, ChainKind, CmpOp, Family, Match, Rule, Table, Transport};
+use crate::rules::model::{
+    Action, BaseChain, Chain, ChainKind, CmpOp, Family, Hook, Match, Rule, Table, Transport,
+};
 
 /// One before the priority of iptables, so that a container runtime's DNAT comes later.
 const NAT_PRIORITY: i32 = -101;
@@ -93,9 +95,7 @@ fn mangle_table(options: &MachineOptions) -> Table {
     let to_application = || Match::ConnectionMark(CmpOp::Eq, CONNECTION_MARK);
     let tproxy = || Match::Tproxy(Transport::Tcp, INBOUND_PLAINTEXT_PORT);
 
-    let mut prerouting = vec![
-        // A container's replies to ztunnel, which connects from the client's address.
-        rule([to_application(), Match::FromNetwork], Action::RestoreMark),
+    let assign_socket = vec![
         // NAT changes the source port if a recent connection of ztunnel had the same. `tproxy` would look up the old one.
         rule(
             [diverted(), Match::SourceTranslated, Match::NoSyn],
@@ -105,6 +105,13 @@ fn mangle_table(options: &MachineOptions) -> Table {
         rule([diverted(), tproxy()], Action::Accept),
         rule([diverted()], Action::Drop),
     ];
+
+    // A container's replies to ztunnel, which connects from the client's address.
+    let mut prerouting = vec![rule(
+        [to_application(), Match::FromNetwork],
+        Action::RestoreMark,
+    )];
+    prerouting.extend(assign_socket.iter().cloned());
     if options.tunnels == Tunnels::Dropped {
         let hbone = Match::DestinationPort(Transport::Tcp, CmpOp::Eq, INBOUND_HBONE_PORT);
         let matches = [
@@ -161,15 +168,33 @@ fn mangle_table(options: &MachineOptions) -> Table {
             Action::Drop,
         ));
     }
+
+    let mut chains = pod_chains(
+        [ChainKind::Filter, ChainKind::Route],
+        -150,
+        prerouting,
+        output,
+    );
+    chains.push(bridged_chain(assign_socket));
     Table {
         name: MANGLE_TABLE,
         sets: Vec::new(),
-        chains: pod_chains(
-            [ChainKind::Filter, ChainKind::Route],
-            -150,
-            prerouting,
-            output,
-        ),
+        chains,
+    }
+}
+
+/// With `br_netfilter`, a bridge runs the prerouting hook itself. The kernel then forgets the socket that `tproxy` has chosen, and a
+/// hook of the first priority ends the packet's second pass. This chain runs before that hook if it was created later. Other
+/// packets from the network are not tracked yet, so its rules do not match them.
+fn bridged_chain(rules: Vec<Rule>) -> Chain {
+    Chain {
+        name: "bridged",
+        base: Some(BaseChain {
+            kind: ChainKind::Filter,
+            hook: Hook::Prerouting,
+            priority: i32::MIN,
+        }),
+        rules,
     }
 }
 
