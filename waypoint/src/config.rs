@@ -99,6 +99,7 @@ impl Config {
         } = &mut self.mode
         {
             lower("MAX_CONNECTIONS", &mut self.limits.connections, 3);
+            gateway.total_udp_flows = gateway.total_udp_flows.min(descriptors / 16);
             lower("MAX_TLS_HANDSHAKES", &mut gateway.handshakes, 1);
         } else {
             lower("MAX_CONNECTIONS", &mut self.limits.connections, 7);
@@ -198,6 +199,9 @@ fn mode(reader: &mut Reader<'_>, drain_deadline: Duration) -> Mode {
     }
 }
 
+/// Of a gateway. Each takes a socket and about 7 KiB.
+const MAX_UDP_FLOWS: u32 = 16_384;
+
 fn gateway_config(reader: &mut Reader<'_>, drain_deadline: Duration) -> GatewayConfig {
     GatewayConfig {
         address: Ipv6Addr::UNSPECIFIED.into(),
@@ -212,7 +216,8 @@ fn gateway_config(reader: &mut Reader<'_>, drain_deadline: Duration) -> GatewayC
         drain_accept_period: reader.duration("DRAIN_ACCEPT_PERIOD"),
         listener_drain_deadline: drain_deadline,
         udp_idle_timeout: positive_duration(reader, "UDP_IDLE_TIMEOUT"),
-        max_udp_flows: positive_number(reader, "MAX_UDP_FLOWS_PER_LISTENER", 16_384),
+        max_udp_flows: positive_number(reader, "MAX_UDP_FLOWS_PER_LISTENER", MAX_UDP_FLOWS),
+        total_udp_flows: MAX_UDP_FLOWS as usize,
     }
 }
 

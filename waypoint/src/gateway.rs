@@ -19,6 +19,7 @@ mod snapshot;
 mod socket;
 mod tls;
 mod udp;
+mod udp_shares;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -60,6 +61,8 @@ pub struct GatewayConfig {
     pub udp_idle_timeout: Duration,
     /// For each UDP listener.
     pub max_udp_flows: usize,
+    /// For all of them together.
+    pub total_udp_flows: usize,
 }
 
 /// The state that a gateway's ports and connections share.

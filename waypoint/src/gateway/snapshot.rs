@@ -12,6 +12,7 @@ use proto::waypoint::{ClientValidation, ServerTls};
 
 use super::secret::{Secret, Secrets};
 use super::tls::Termination;
+use super::udp_shares::UdpShares;
 
 #[derive(Default)]
 pub(super) struct Snapshot {
@@ -19,6 +20,7 @@ pub(super) struct Snapshot {
     pub(super) listeners: Option<Arc<Listeners>>,
     by_name: HashMap<Arc<str>, ActiveListener>,
     pub(super) backend_certificate: Option<Arc<Secret>>,
+    pub(super) udp_shares: UdpShares,
     pub(super) problems: BTreeSet<String>,
 }
 
@@ -57,6 +59,7 @@ impl Snapshot {
             let name = &listeners.backend_certificate;
             next.backend_certificate = next.secret(secrets, name, "backend client certificate");
         }
+        next.udp_shares = UdpShares::new(listeners.udp_listeners(), &previous.udp_shares);
         next.listeners = Some(listeners);
         next
     }

@@ -6,7 +6,6 @@ use std::io;
 use std::net::{Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
-use hbone::datagrams::QueueBudget;
 use l7_proxy::gateway::Client;
 use l7_proxy::udp::Flow;
 use ops::shutdown::DrainSignal;
@@ -63,7 +62,6 @@ struct Flows {
     worker: WorkerId,
     socket: Arc<UdpSocket>,
     port: u16,
-    budget: QueueBudget,
     by_client: HashMap<SocketAddr, Arc<Flow>>,
     /// Each returns its entry of the table.
     tasks: JoinSet<(SocketAddr, Arc<Flow>)>,
@@ -80,7 +78,6 @@ impl Flows {
             worker,
             port: socket.local_addr()?.port(),
             socket: Arc::new(UdpSocket::from_std(socket)?),
-            budget: QueueBudget::default(),
             by_client: HashMap::new(),
             tasks: JoinSet::new(),
         })
@@ -89,6 +86,7 @@ impl Flows {
     async fn run(mut self, closed: DrainSignal) -> io::Result<()> {
         let mut buffer = vec![0; 1 << 16];
         let mut closing = std::pin::pin!(closed.requested());
+        let mut snapshots = self.gateway.snapshot.subscribe();
         let result = loop {
             tokio::select! {
                 biased;
@@ -97,6 +95,7 @@ impl Flows {
                     Ok((client, flow)) => self.remove(client, &flow),
                     Err(panic) => break Err(io::Error::other(panic)),
                 },
+                Ok(()) = snapshots.changed() => self.evict_down_to(self.limit()),
                 received = self.socket.recv_from(&mut buffer) => match received {
                     Ok((length, client)) => self.dispatch(client, &buffer[..length]),
                     Err(error) => break Err(error),
@@ -137,11 +136,9 @@ impl Flows {
         let snapshot = self.gateway.snapshot();
         let listener = Arc::clone(snapshot.listeners.as_ref()?.udp_listener(self.port)?);
         let config = self.gateway.config;
-        if self.by_client.len() >= config.max_udp_flows {
-            self.evict();
-        }
+        self.evict_down_to(self.limit() - 1);
 
-        let flow = Arc::new(Flow::new(self.budget.clone()));
+        let flow = Arc::new(Flow::new(snapshot.udp_shares.queues(&listener)));
         self.by_client.insert(client, Arc::clone(&flow));
         let proxy = Arc::clone(&self.gateway.proxy);
         let described = Client {
@@ -169,14 +166,36 @@ impl Flows {
         Some(flow)
     }
 
-    /// Closes the flow that has been idle for longest: most flows of a protocol like DNS are over long before their timeout.
-    fn evict(&mut self) {
-        let oldest = self
-            .by_client
+    /// How many flows the listener may have now; at least one.
+    fn limit(&self) -> usize {
+        let (snapshot, config) = (self.gateway.snapshot(), &self.gateway.config);
+        let listener = snapshot
+            .listeners
+            .as_ref()
+            .and_then(|all| all.udp_listener(self.port));
+        let share =
+            listener.map(|listener| snapshot.udp_shares.flows(listener, config.total_udp_flows));
+        share.map_or(config.max_udp_flows, |share| {
+            share.min(config.max_udp_flows)
+        })
+    }
+
+    /// Closes the flows that have been idle for longest: most flows of a protocol like DNS are over long before their timeout.
+    fn evict_down_to(&mut self, count: usize) {
+        let excess = self.by_client.len().saturating_sub(count);
+        if excess == 0 {
+            return;
+        }
+        let mut flows = Vec::from_iter(
+            self.by_client
+                .iter()
+                .map(|(client, flow)| (flow.rank(), *client)),
+        );
+        flows.select_nth_unstable(excess - 1);
+        for flow in flows[..excess]
             .iter()
-            .min_by_key(|(_, flow)| flow.rank())
-            .map(|(client, _)| *client);
-        if let Some(flow) = oldest.and_then(|client| self.by_client.remove(&client)) {
+            .filter_map(|(_, client)| self.by_client.remove(client))
+        {
             flow.close();
             count_eviction();
         }

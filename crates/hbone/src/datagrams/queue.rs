@@ -15,7 +15,7 @@ const MAX_FLOW_BYTES: usize = 256 << 10;
 /// The same for all queues with one [`QueueBudget`].
 const MAX_SHARED_BYTES: usize = 8 << 20;
 
-/// The bytes in the queues of one pod or listener.
+/// The bytes in the queues of one pod, or of one namespace's listeners.
 #[derive(Debug, Clone, Default)]
 pub struct QueueBudget(Arc<AtomicUsize>);
 

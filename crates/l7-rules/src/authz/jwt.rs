@@ -27,6 +27,7 @@ use proto::waypoint as wire;
 use serde_json::{Map, Value};
 
 use self::locations::{ExtractedJwt, JwtLocations};
+use self::verify::Budget;
 pub use self::verify::JwtError;
 use crate::validate;
 
@@ -158,7 +159,7 @@ pub fn keep_keys(rules: &mut [JwtRule], previous: &[JwtRule]) {
 /// Verifies the JWTs of a request and edits its headers as the rules specify. `now` is in seconds since the epoch.
 ///
 /// # Errors
-/// If the request has JWTs but no rule accepts them, or it has too many.
+/// If the request has JWTs but no rule accepts them, or they are too many or too costly to verify.
 pub fn authenticate<'r>(
     rules: impl Iterator<Item = &'r JwtRule> + Clone,
     head: &mut request::Parts,
@@ -173,14 +174,19 @@ pub fn authenticate<'r>(
     let mut verified = None;
     let mut failure: Option<JwtError> = None;
     let mut valid = Vec::new();
+    let mut budget = Budget::default();
     for rule in rules {
+        budget.read(
+            rule.locations
+                .searched_bytes(&head.headers, head.uri.query()),
+        )?;
         let candidates = rule.locations.extract(&head.headers, head.uri.query());
         if candidates.len() > locations::MAX_TOKENS {
             return Err(JwtError::TooMany);
         }
         let result: Result<Vec<_>, JwtError> = candidates
             .iter()
-            .map(|jwt| Ok((jwt, verify::verify(&jwt.token, rule, now)?)))
+            .map(|jwt| Ok((jwt, verify::verify(&jwt.token, rule, now, &mut budget)?)))
             .collect();
         match result {
             Ok(tokens) => {
@@ -189,6 +195,7 @@ pub fn authenticate<'r>(
                     .map(|(jwt, claims)| (rule, jwt.clone(), claims));
                 valid.extend(edits);
             }
+            Err(JwtError::TooCostly) => return Err(JwtError::TooCostly),
             // Prefer a specific error to "issuer is not configured".
             Err(error) if failure.is_none_or(|previous| previous == JwtError::Issuer) => {
                 failure = Some(error)

@@ -68,6 +68,7 @@ impl TestGateway {
             drain_accept_period: Duration::ZERO,
             listener_drain_deadline: Duration::ZERO,
             udp_idle_timeout: LONG_TIMEOUT,
+            total_udp_flows: 1024,
             max_udp_flows: 100,
         };
         adjust(&mut config);

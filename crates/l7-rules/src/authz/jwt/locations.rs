@@ -58,6 +58,20 @@ impl JwtLocations {
         })
     }
 
+    /// The length of the text that [`Self::extract`] reads, which includes the tokens.
+    pub(super) fn searched_bytes(&self, headers: &HeaderMap, query: Option<&str>) -> usize {
+        let of_header = |name: &HeaderName| -> usize {
+            let values = headers.get_all(name).iter();
+            values.map(|value| value.len() + 1).sum()
+        };
+        let lengths = self.0.iter().map(|location| match location {
+            JwtLocation::Header(name, _) => of_header(name),
+            JwtLocation::Param(_) => query.map_or(0, str::len),
+            JwtLocation::Cookie(_) => of_header(&header::COOKIE),
+        });
+        lengths.sum()
+    }
+
     /// Extracts the tokens at these locations. Stops at [`MAX_TOKENS`] + 1, so that the caller can detect an excess.
     pub(super) fn extract(&self, headers: &HeaderMap, query: Option<&str>) -> Vec<ExtractedJwt> {
         let tokens = self.0.iter().flat_map(|location| -> Vec<ExtractedJwt> {

@@ -503,3 +503,25 @@ fn an_audience_matches_with_or_without_its_scheme_and_last_slash() {
         assert_eq!(rejection(&rules, &token), expected, "{audience}");
     }
 }
+
+#[test]
+fn the_work_for_one_request_is_limited() {
+    let (issuer, other) = (Issuer::new("a"), Issuer::new("b"));
+    let error = |mut rules: Vec<wire::TokenRule>, claims: Value| {
+        rules.push(issuer.rule());
+        let bearer = format!("Bearer {}", issuer.token(claims));
+        run_rules(&rules, &mut head("/", &[("authorization", &bearer)])).err()
+    };
+    let large = json!({"padding": "a".repeat(10_000)});
+
+    assert_eq!(error(vec![issuer.rule(); 127], json!({})), None);
+    assert_eq!(
+        error(vec![issuer.rule(); 128], json!({})),
+        Some(JwtError::TooCostly)
+    );
+    assert_eq!(error(vec![other.rule(); 400], json!({})), None);
+    assert_eq!(
+        error(vec![other.rule(); 400], large),
+        Some(JwtError::TooCostly)
+    );
+}

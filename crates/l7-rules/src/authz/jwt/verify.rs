@@ -43,6 +43,36 @@ pub enum JwtError {
     Signature,
     #[error("Jwt is given too many times")]
     TooMany,
+    #[error("Jwt matches too many rules or keys")]
+    TooCostly,
+}
+
+/// What one request may still cost. Rules, locations, tokens and keys multiply, and a worker serves other namespaces too.
+pub(super) struct Budget {
+    bytes: usize,
+    signatures: usize,
+}
+
+impl Default for Budget {
+    fn default() -> Self {
+        Self {
+            bytes: 4 << 20,
+            signatures: 128,
+        }
+    }
+}
+
+impl Budget {
+    /// Charges text that is searched or decoded.
+    pub(super) fn read(&mut self, bytes: usize) -> Result<(), JwtError> {
+        self.bytes = self.bytes.checked_sub(bytes).ok_or(JwtError::TooCostly)?;
+        Ok(())
+    }
+
+    fn check_signature(&mut self) -> Result<(), JwtError> {
+        self.signatures = self.signatures.checked_sub(1).ok_or(JwtError::TooCostly)?;
+        Ok(())
+    }
 }
 
 /// Returns the claims of a JWT that is valid at `now`, in seconds since the epoch.
@@ -50,6 +80,7 @@ pub(super) fn verify(
     token: &str,
     rule: &JwtRule,
     now: i64,
+    budget: &mut Budget,
 ) -> Result<Map<String, Value>, JwtError> {
     if token.len() > MAX_JWT_LEN {
         return Err(JwtError::Format);
@@ -96,6 +127,7 @@ pub(super) fn verify(
     let id = header.get("kid").and_then(Value::as_str);
     let mut error = JwtError::NoMatchingKey;
     for key in keys.candidates(algorithm, id) {
+        budget.check_signature()?;
         if key.verifies(algorithm, signed, &signature) {
             return Ok(claims);
         }
