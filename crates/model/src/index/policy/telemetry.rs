@@ -1,6 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Telemetry resources: the merged configuration of each waypoint and namespace, and their conditions.
 
+use std::borrow::Cow;
+use std::collections::HashMap;
 use std::iter;
 use std::sync::Arc;
 
@@ -10,15 +12,18 @@ use proto::waypoint as wire;
 use super::targets::{join_problems, policy_namespaces, resolve_targets};
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{Derivation, Links, ScopeIndex, Table, Work};
+use crate::index::findings::{Findings, add_finding};
 use crate::index::ingress::gateway::is_ingress;
 use crate::index::ingress::policies::{gateway_accepted, selecting_gateway};
 use crate::index::routes::clusters::needs_tls;
 use crate::index::state::{Change, Component, State};
+use crate::index::workloads::binding::parent_service;
 use crate::input::istio::authorization_policy::status::waypoint_accepted;
 use crate::input::istio::mesh_config::ProviderKind;
 use crate::input::istio::selector::WorkloadScope;
 use crate::input::istio::target_refs::{TargetKey, valid_keys};
 use crate::input::istio::telemetry::{self, Sink, Telemetry, TelemetryScope, TrafficMode};
+use crate::input::route::ParentKey;
 use crate::object::{Labels, NamespacedName, Problem};
 use crate::output::xds::ResourceType;
 use crate::status::{self, Verdict};
@@ -107,6 +112,49 @@ impl Component for Telemetries {
             .work
             .ensure(ConnectionLogs(change.name.namespace.clone()));
     }
+
+    fn check(&self, state: &State, findings: &mut Findings) {
+        let mut waypoints = HashMap::new();
+        for (name, config) in self.objects.iter() {
+            let namespace = &*name.namespace;
+            let Some(tag) = config
+                .namespace_tag()
+                .filter(|_| namespace != state.root_namespace())
+            else {
+                continue;
+            };
+            if let Some(waypoint) = waypoints
+                .entry(namespace)
+                .or_insert_with(|| foreign_waypoint(state, namespace))
+            {
+                let reason = format!(
+                    "sets {tag}, which has no effect at another namespace's waypoint, such as {waypoint}"
+                );
+                add_finding(
+                    findings,
+                    name.key(Kind::Telemetry),
+                    Problem::new("spec.metrics", reason),
+                );
+            }
+        }
+    }
+}
+
+/// A waypoint of another namespace that serves a service of this one.
+fn foreign_waypoint(state: &State, namespace: &str) -> Option<NamespacedName> {
+    let workloads = &state.workloads;
+    let services = workloads.services.objects().in_namespace(namespace);
+    let entries = workloads.entries.objects().in_namespace(namespace);
+    let mut parents = services
+        .map(|(name, _)| ParentKey::Service(name.clone()))
+        .chain(entries.map(|(name, _)| ParentKey::ServiceEntry(name.clone())));
+    parents.find_map(|parent| {
+        let (_, binding) = parent_service(state, &parent)?;
+        let mut gateways = binding.gateways();
+        gateways
+            .find(|gateway| *gateway.namespace != *namespace)
+            .cloned()
+    })
 }
 
 /// The telemetry configuration of a service at a waypoint, or of the whole waypoint if `service` is `None`.
@@ -116,23 +164,25 @@ pub(crate) fn telemetry_for(
     service: Option<&TargetKey>,
 ) -> Option<wire::Telemetry> {
     let telemetries = &state.policy.telemetries;
-    let mut namespaces = Vec::from_iter(policy_namespaces(state, &waypoint.namespace));
-    if let Some(TargetKey::Service(name) | TargetKey::ServiceEntry(name)) = service
-        && !namespaces.contains(&&*name.namespace)
-    {
-        namespaces.push(&name.namespace);
-    }
-
-    let class = state
-        .workloads
-        .gateways
-        .get(waypoint)
-        .map(|gateway| TargetKey::GatewayClass(gateway.class.clone()));
-    let targets = [
-        class,
-        Some(TargetKey::Gateway(waypoint.clone())),
-        service.cloned(),
-    ];
+    let namespaces = Vec::from_iter(policy_namespaces(state, &waypoint.namespace));
+    let guest = match service {
+        Some(TargetKey::Service(name) | TargetKey::ServiceEntry(name)) => {
+            Some(&*name.namespace).filter(|namespace| !namespaces.contains(namespace))
+        }
+        _ => None,
+    };
+    let of_guest = guest.and_then(|namespace| telemetries.namespace_wide(namespace));
+    let of_guest = of_guest.map(Telemetry::without_namespace_tags);
+    let of_target = |target| telemetries.oldest(&Scope::Target(target));
+    let of_service = service
+        .cloned()
+        .and_then(of_target)
+        .map(|config| match guest {
+            Some(_) => Cow::Owned(config.without_namespace_tags()),
+            None => Cow::Borrowed(config),
+        });
+    let gateway = state.workloads.gateways.get(waypoint);
+    let class = gateway.map(|gateway| TargetKey::GatewayClass(gateway.class.clone()));
 
     // From the broadest to the narrowest. Each level overrides those before it.
     let mut levels = Vec::from_iter(&state.mesh_defaults().telemetry);
@@ -141,12 +191,13 @@ pub(crate) fn telemetry_for(
             .iter()
             .filter_map(|namespace| telemetries.namespace_wide(namespace)),
     );
+    levels.extend(&of_guest);
     if is_ingress(state, waypoint) {
         levels.extend(telemetries.selecting(state, waypoint));
     }
-    for target in targets.into_iter().flatten() {
-        levels.extend(telemetries.oldest(&Scope::Target(target)));
-    }
+    levels.extend(class.and_then(of_target));
+    levels.extend(of_target(TargetKey::Gateway(waypoint.clone())));
+    levels.extend(of_service.as_deref());
 
     let side = if service.is_none() && is_ingress(state, waypoint) {
         TrafficMode::Client

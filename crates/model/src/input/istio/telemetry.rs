@@ -115,7 +115,35 @@ pub(crate) enum Signal {
     Metrics,
 }
 
+/// Whether a metric's tag says whose traffic it counts.
+fn names_namespace(tag: &str) -> bool {
+    [
+        "source_workload_namespace",
+        "source_principal",
+        "destination_workload_namespace",
+        "destination_principal",
+        "destination_service",
+        "destination_service_namespace",
+    ]
+    .contains(&tag)
+}
+
 impl Telemetry {
+    /// The first tag that it sets and that names a namespace.
+    pub(crate) fn namespace_tag(&self) -> Option<&str> {
+        let tags = self.metrics.iter().flat_map(|metric| metric.tags.keys());
+        tags.map(String::as_str).find(|tag| names_namespace(tag))
+    }
+
+    /// What applies at another namespace's waypoint, where such a tag would add to the series of others.
+    pub(crate) fn without_namespace_tags(&self) -> Self {
+        let mut config = self.clone();
+        for metric in &mut config.metrics {
+            metric.tags.retain(|tag, _| !names_namespace(tag));
+        }
+        config
+    }
+
     /// Its target references.
     pub(crate) fn targets(&self) -> &[Target] {
         match &self.scope {

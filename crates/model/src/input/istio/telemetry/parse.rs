@@ -290,6 +290,9 @@ const METRICS: [(&str, &str); 11] = [
     ("GRPC_RESPONSE_MESSAGES", "istio_response_messages_total"),
 ];
 
+/// A series with one of these twice would make Prometheus reject the whole scrape.
+const RESERVED_TAGS: [&str; 2] = ["le", "overflow"];
+
 fn metric(
     spec: &extension::MetricsOverride,
     at: &str,
@@ -316,6 +319,10 @@ fn metric(
         let field = || format!("{at}.tagOverrides[{tag}]");
         if !is_label(tag) {
             diag.warn(field(), "is not a valid label name; it is ignored");
+            continue;
+        }
+        if RESERVED_TAGS.contains(&tag.as_str()) {
+            diag.warn(field(), "is a label that the proxy adds to histograms and to overflowing metrics; it is ignored");
             continue;
         }
         let value = change.value.as_deref().unwrap_or_default();
