@@ -201,6 +201,23 @@ fn behind_a_waypoint_the_peer_is_the_original_caller() {
         .require_denied("shop/stranger", &["echo", "api.shop:90"])
         .unwrap();
 
+    // Listing an allowed address as an endpoint does not open this waypoint to another namespace's client.
+    let partner = lab().v4("outside/legacy", 8080).unwrap();
+    let lure = format!(
+        "{{apiVersion: networking.istio.io/v1, kind: ServiceEntry, metadata: {{name: lure, namespace: shop, labels: {{istio.io/use-waypoint: waypoint}}}},
+          spec: {{hosts: [lure.example], addresses: [192.0.2.7], resolution: STATIC, endpoints: [{{address: {0}}}], ports: [{{name: http, number: 8080, protocol: HTTP}}]}}}}
+---
+{{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {{name: egress, namespace: strict}},
+          spec: {{podSelector: {{}}, policyTypes: [Egress], egress: [{{to: [{{ipBlock: {{cidr: {0}/32}}}}]}}]}}}}",
+        partner.ip()
+    );
+    lab().apply(&lure).unwrap();
+    lab().wait_for_network_policy("strict/egress").unwrap();
+    assert_allowed("strict/ledger", &["get", &partner.to_string()]);
+    lab()
+        .require_denied("strict/ledger", &["get", "192.0.2.7:8080"])
+        .unwrap();
+
     // The endpoint's address is that of the caller's family, whichever the waypoint connects to.
     let six = "{apiVersion: v1, kind: Service, metadata: {name: six, namespace: shop, labels: {istio.io/use-waypoint: waypoint}},
       spec: {selector: {app: web}, clusterIP: 10.96.0.91, clusterIPs: [10.96.0.91, 'fd96::91'], ipFamilies: [IPv4, IPv6], ports: [{name: http, port: 80, targetPort: 8080}]}}";

@@ -168,12 +168,11 @@ fn is_ambient(labels: &Labels) -> bool {
 
 /// At most one policy for captured pods, and one for waypoints and gateways.
 fn generate(object: &NetworkPolicy, members: &Members) -> Vec<NetworkPolicy> {
-    if object
-        .metadata
-        .labels
-        .iter()
-        .any(|labels| labels.contains_key(TUNNEL_POLICY_LABEL))
-    {
+    if object.metadata.labels.iter().any(|labels| {
+        labels
+            .get(TUNNEL_POLICY_LABEL)
+            .is_some_and(|value| value == "true")
+    }) {
         return Vec::new();
     }
     let policy = kinds::network_policies::parse(object, &mut Vec::new());

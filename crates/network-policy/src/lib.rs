@@ -18,7 +18,7 @@ pub use policy::{IpBlock, Peer, PodGroup, Policy, Ports, Requirement, Rule, Sele
 /// The label that every namespace has, with its name.
 pub const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
 
-/// Marks a policy that only opens the tunnel's port at another CNI. Proxies ignore it, so applications gain nothing by it.
+/// With the value `true`, marks a policy that only opens the tunnel's port at another CNI. Proxies ignore it, so applications gain nothing by it.
 pub const TUNNEL_POLICY_LABEL: &str = "culvert.io/opens-tunnel-port";
 
 /// How many policies the text of a denial names.

@@ -4,9 +4,8 @@
 use std::net::SocketAddr;
 
 use mesh::balance::{self, PortRule};
-use mesh::service::Mode;
-use mesh::{Service, Store, Workload};
-use network_policy::{Direction, Endpoint, Flow, Peer, Protocol};
+use mesh::{Service, Store};
+use network_policy::{Direction, Endpoint, Flow, Protocol};
 use proxy_core::network_policies::check;
 
 use super::Route;
@@ -36,16 +35,26 @@ impl Egress<'_> {
                 tunnel,
                 ..
             } => {
-                let destinations = self.destinations(service);
-                let mut candidates = destinations
-                    .iter()
-                    .copied()
-                    .chain([SocketAddr::new(tunnel.ip(), self.original.port())]);
-                if candidates.any(|to| self.allows(to)) || self.may_allow_others(service, waypoint)
+                let is_own = |namespace: &str| {
+                    self.source
+                        .pod
+                        .iter()
+                        .all(|pod| *pod.namespace == *namespace)
+                };
+                if is_own(&waypoint.namespace) || is_own(&service.namespace) {
+                    return None;
+                }
+
+                // Another namespace's waypoint sees the data, so that namespace must be an allowed peer.
+                let at_waypoint = SocketAddr::new(tunnel.ip(), self.original.port());
+                if self
+                    .pods_of(service)
+                    .chain([at_waypoint])
+                    .any(|to| self.allows(to))
                 {
                     return None;
                 }
-                destinations.first().copied().unwrap_or(self.original)
+                self.pods_of(service).next().unwrap_or(at_waypoint)
             }
             Route::Unresolved(_) | Route::Rejected { .. } => return None,
         };
@@ -65,54 +74,15 @@ impl Egress<'_> {
         check(self.store, &self.to(destination), &[Direction::Egress]).is_ok()
     }
 
-    /// Where a service leads without routes. The client must be allowed to reach one of these, or it could send data to the
-    /// waypoint of any namespace.
-    fn destinations(&self, service: &Service) -> Vec<SocketAddr> {
-        if service.load_balancer.mode == Mode::Passthrough {
-            return vec![self.original];
-        }
-        let endpoints = self.store.endpoints(service).iter().filter_map(|endpoint| {
-            let ip = endpoint
-                .addresses
-                .iter()
-                .min_by_key(|ip| ip.is_ipv4() != self.original.is_ipv4())?;
-            Some(SocketAddr::new(
-                *ip,
-                balance::target_port(service, endpoint, self.original.port(), PortRule::Defined)?,
-            ))
-        });
-        endpoints.collect()
-    }
-
-    /// Whether the waypoint may know an allowed endpoint that this proxy does not: by a route, if the waypoint is of the
-    /// client's own namespace, or by DNS, if a rule allows addresses on that port.
-    fn may_allow_others(&self, service: &Service, waypoint: &Workload) -> bool {
-        let Some(pod) = self
-            .source
-            .pod
-            .as_ref()
-            .filter(|pod| pod.namespace != waypoint.namespace)
-        else {
-            return true;
-        };
-        let has_address = |endpoint: &std::sync::Arc<Workload>| !endpoint.addresses.is_empty();
-        if service.is_kubernetes() || self.store.endpoints(service).iter().any(has_address) {
-            return false;
-        }
-
-        let port = self.original.port();
-        let port = service
-            .ports
-            .target(port)
-            .filter(|target| *target != 0)
-            .unwrap_or(port);
-        let policies = self.store.network_policies().in_namespace(&pod.namespace);
-        let mut rules = policies
-            .filter_map(|policy| policy.rules_for(pod, Direction::Egress))
-            .flatten();
-        rules.any(|rule| {
-            rule.has_port(Protocol::Tcp, port, None)
-                && rule.peers.iter().any(|peer| !matches!(peer, Peer::Pods(_)))
+    /// The endpoints that are pods of the service's namespace. It could name any address as another endpoint.
+    fn pods_of<'s>(&'s self, service: &'s Service) -> impl Iterator<Item = SocketAddr> + 's {
+        let endpoints = self.store.endpoints(service).iter();
+        let pods = endpoints.filter(|pod| !pod.is_declared() && pod.namespace == service.namespace);
+        pods.filter_map(|pod| {
+            let addresses = pod.addresses.iter();
+            let ip = addresses.min_by_key(|ip| ip.is_ipv4() != self.original.is_ipv4())?;
+            let port = balance::target_port(service, pod, self.original.port(), PortRule::Defined)?;
+            Some(SocketAddr::new(*ip, port))
         })
     }
 }

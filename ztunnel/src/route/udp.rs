@@ -11,6 +11,9 @@ use proxy_core::network_policies::check;
 
 use super::RouteError;
 
+/// Of a Service's endpoints that are not pods. They cost nothing to declare, and each is compared with every rule.
+const MAX_CHECKED_ADDRESSES: usize = 64;
+
 pub(crate) struct UdpInput<'a> {
     pub source: &'a Workload,
     pub client: SocketAddr,
@@ -100,10 +103,19 @@ impl UdpInput<'_> {
             .service
             .iter()
             .filter(|service| route.endpoint.is_none() && service.is_kubernetes());
-        let flows = balanced
-            .flat_map(|service| udp::endpoints(store, service, self.source, self.destination))
-            .map(|endpoint| to(endpoint.address));
-        let best = flows.min_by_key(|flow| check(store, flow, &[Direction::Egress]).is_err());
+        let endpoints = balanced
+            .flat_map(|service| udp::endpoints(store, service, self.source, self.destination));
+        let (declared, pods): (Vec<_>, Vec<_>) =
+            endpoints.partition(|endpoint| endpoint.workload.is_declared());
+        let checked = pods
+            .iter()
+            .chain(declared.iter().take(MAX_CHECKED_ADDRESSES));
+
+        let mut flows = checked.map(|endpoint| to(endpoint.address));
+        let first = flows.clone().next();
+        let best = flows
+            .find(|flow| check(store, flow, &[Direction::Egress]).is_ok())
+            .or(first);
         Some(best.unwrap_or_else(|| to(route.endpoint.unwrap_or(self.destination))))
     }
 }

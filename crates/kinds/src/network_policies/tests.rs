@@ -186,6 +186,12 @@ fn a_mistake_denies_with_a_problem() {
         "ingress: [{ports: [{port: 65616}]}]",
         "ingress: [{ports: 81}]",
         "policyTypes: [ingress]",
+        "ingress: [{from: null}]",
+        "ingress: [{from: [{podSelector: {matchLabels: null}}]}]",
+        "ingress: [{from: [{namespaceSelector: {}, podSelector: null}]}]",
+        "ingress: [{from: [{ipBlock: {cidr: 10.0.0.0/8, except: null}}]}]",
+        "ingress: [{ports: null}]",
+        "ingress: [{ports: [{port: null}]}]",
     ] {
         assert!(!allows(spec, &flow(), Ingress) && read(spec).1, "{spec}");
     }

@@ -153,3 +153,56 @@ fn a_peer_authentication_behind_an_older_one_with_its_selector_takes_over_when_t
     let deleted = Event::Deleted(older.expect("an object").key());
     assert_eq!(index.apply([deleted]).resources.len(), 1);
 }
+
+/// The findings on objects of one kind.
+fn findings(index: &Index, kind: kinds::Kind) -> Vec<String> {
+    let of_kind = index
+        .findings()
+        .into_iter()
+        .filter(|(object, _)| object.kind == kind);
+    of_kind
+        .flat_map(|(_, problems)| problems)
+        .map(|problem| problem.to_string())
+        .collect()
+}
+
+#[test]
+fn a_mistaken_opt_in_to_udp_is_reported() {
+    for (key, value, expected) in [
+        ("culvert.io/udp", "enabled", 0),
+        ("culvert.io/udp", "disabled", 0),
+        ("udp", "true", 0),
+        ("culvert.io/udp", "true", 1),
+        ("culvert.io/upd", "enabled", 1),
+        ("istio.io/udp", "enabled", 1),
+    ] {
+        let mut index = index();
+        let metadata = json!({"name": "shop", "labels": {key: value}});
+        apply(
+            &mut index,
+            &[json!({"apiVersion": "v1", "kind": "Namespace", "metadata": metadata})],
+        );
+        assert_eq!(
+            findings(&index, kinds::Kind::Namespace).len(),
+            expected,
+            "{key}={value}"
+        );
+    }
+}
+
+#[test]
+fn a_tag_that_a_shared_waypoint_ignores_is_reported() {
+    let manifests = include_str!("../translate/telemetry_shared_waypoint.yaml")
+        .split("---\n")
+        .skip(1);
+    let manifests: Vec<Value> = manifests
+        .map(|text| serde_saphyr::from_str(text).expect("YAML"))
+        .collect();
+    let mut index = index();
+    apply(&mut index, &manifests);
+
+    let findings = findings(&index, kinds::Kind::Telemetry);
+    let names_tag =
+        |text: &String| text.contains("sets destination_service_namespace, which has no effect");
+    assert!(findings.iter().any(names_tag), "{findings:?}");
+}

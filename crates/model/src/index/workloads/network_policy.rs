@@ -28,6 +28,9 @@ const DECODED_FACTOR: usize = 8;
 /// The labels of a pod and its namespace are charged only above this, because replicas share them.
 const FREE_LABEL_BYTES: usize = 2048;
 
+/// A namespace with more pairs of a policy and a pod is not checked for a blocked tunnel port.
+const MAX_COMPARED_PAIRS: usize = 50_000;
+
 #[derive(Debug, Default)]
 pub(crate) struct NetworkPolicies {
     objects: Table<NamespacedName, StoredPolicy>,
@@ -50,7 +53,7 @@ impl Component for NetworkPolicies {
             .map(|object| StoredPolicy {
                 policy: kinds::network_policies::parse(object, &mut change.problems),
                 created: created(&object.metadata).unwrap_or_default(),
-                only_opens_tunnel: label(&object.metadata, TUNNEL_POLICY_LABEL).is_some(),
+                only_opens_tunnel: label(&object.metadata, TUNNEL_POLICY_LABEL) == Some("true"),
             });
         self.objects.set(change.name, after, change.work);
         if change.settings.startup.installation.enforces_network_policy {
@@ -77,18 +80,28 @@ impl Component for NetworkPolicies {
 
         // NetworkPolicies are additive, so all that select a pod are evaluated together.
         let mut by_pod = BTreeMap::new();
+        let mut compared = BTreeMap::<&str, usize>::new();
         for (name, StoredPolicy { policy, .. }) in self
             .objects
             .iter()
             .filter(|(_, stored)| stored.policy.ingress.is_some())
         {
-            for (pod_name, pod) in selected_pods(state, &name.namespace, policy) {
-                if accepts_hbone(state, pod_name, pod) {
+            let compared = compared.entry(&name.namespace).or_default();
+            if *compared > MAX_COMPARED_PAIRS {
+                continue;
+            }
+            let candidates = candidate_pods(state, &name.namespace, policy);
+            *compared += candidates.len();
+
+            for (pod_name, pod) in candidates {
+                if policy.selector.matches(&pod.labels) && accepts_hbone(state, pod_name, pod) {
                     let (_, policies) = by_pod.entry(pod_name).or_insert_with(|| (pod, Vec::new()));
                     policies.push((name, policy));
                 }
             }
         }
+
+        by_pod.retain(|name, _| compared[&*name.namespace] <= MAX_COMPARED_PAIRS);
 
         let mut blocked = BTreeMap::new();
         for (pod_name, (pod, mut policies)) in by_pod {
@@ -236,7 +249,8 @@ fn has_tunnel_port(ports: &Ports, pod: &Pod) -> bool {
     }
 }
 
-fn selected_pods<'s>(
+/// The pods that have the labels that a policy's selector requires.
+fn candidate_pods<'s>(
     state: &'s State,
     namespace: &str,
     policy: &Policy,
@@ -251,13 +265,11 @@ fn selected_pods<'s>(
         .collect();
 
     let pods = &state.workloads.pods;
-    let mut candidates = if exact.is_empty() {
+    if exact.is_empty() {
         pods.objects().in_namespace(namespace).collect()
     } else {
         pods.selected(namespace, &exact)
-    };
-    candidates.retain(|(_, pod)| policy.selector.matches(&pod.labels));
-    candidates
+    }
 }
 
 /// Whether a pod is in the mesh, is labelled to join it, or is a waypoint.

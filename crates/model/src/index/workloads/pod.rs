@@ -148,6 +148,7 @@ impl Component for Pods {
             if choice != WaypointChoice::Unset && pod.phase == PodPhase::Active && !is_gateway {
                 check_waypoint_label(state, &name.key(Kind::Pod), &choice, findings);
             }
+            super::udp_label::check(|| name.key(Kind::Pod), &pod.labels, findings);
         }
     }
 }

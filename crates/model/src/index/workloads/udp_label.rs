@@ -1,0 +1,27 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Reports a mistaken opt-in to UDP capture, which would leave the traffic in plaintext. The node agent acts on the label.
+
+use kinds::ObjectKey;
+use kinds::restriction::resembles;
+
+use crate::index::findings::{Findings, add_finding};
+use crate::object::{Labels, Problem};
+
+const LABEL: &str = "culvert.io/udp";
+
+pub(super) fn check(object: impl Fn() -> ObjectKey, labels: &Labels, findings: &mut Findings) {
+    for (key, value) in labels {
+        let reason = if key == LABEL && value != "enabled" && value != "disabled" {
+            format!("{value:?} is neither \"enabled\" nor \"disabled\", so UDP is not captured")
+        } else if key != LABEL && key.contains('/') && resembles(key, LABEL) {
+            format!("has no effect; did you mean {LABEL}?")
+        } else {
+            continue;
+        };
+        add_finding(
+            findings,
+            object(),
+            Problem::new(format!("metadata.labels[{key:?}]"), reason),
+        );
+    }
+}
