@@ -14,6 +14,7 @@ use crate::index::ingress::policies::add_gateway_policies;
 use crate::index::linkerd::policy::outdated_waypoint_policy;
 use crate::index::plugins::chain::plugins_for_all_traffic;
 use crate::index::state::State;
+use crate::index::workloads::hosts::provider_namespace;
 use crate::input::istio::target_refs::TargetKey;
 use crate::input::route::tables::TrafficBlock;
 use crate::object::NamespacedName;
@@ -62,7 +63,7 @@ impl Derivation for ProxySettings {
             trusted_gateways: gateway
                 .map_or_else(Vec::new, |gateway| gateway.trusted_gateways.clone()),
             trust_domains,
-            authorizers: config.authorizers().collect(),
+            authorizers: authorizers(state, &name.namespace),
             explain: gateway.is_some_and(|gateway| gateway.explain_policies),
             token_rules: Vec::new(),
             closures: plugins
@@ -98,4 +99,15 @@ impl Derivation for ProxySettings {
         }
         Some(derived)
     }
+}
+
+/// The ext_authz providers, as the proxies of a namespace call them.
+fn authorizers(state: &State, client: &str) -> Vec<wire::Authorizer> {
+    let mut authorizers = Vec::from_iter(state.mesh_config().authorizers());
+    for authorizer in &mut authorizers {
+        if authorizer.namespace.is_empty() {
+            authorizer.namespace = provider_namespace(state, &authorizer.hostname, client);
+        }
+    }
+    authorizers
 }

@@ -18,6 +18,7 @@ use crate::index::ingress::policies::{gateway_accepted, selecting_gateway};
 use crate::index::routes::clusters::needs_tls;
 use crate::index::state::{Change, Component, State};
 use crate::index::workloads::binding::parent_service;
+use crate::index::workloads::hosts::provider_namespace;
 use crate::input::istio::authorization_policy::status::waypoint_accepted;
 use crate::input::istio::mesh_config::ProviderKind;
 use crate::input::istio::selector::WorkloadScope;
@@ -220,7 +221,10 @@ pub(crate) fn telemetry_sink(state: &State, name: &str) -> Result<Sink, String> 
                 settings,
             }) => {
                 let collector = backend.as_ref().map(|backend| wire::Collector {
-                    namespace: backend.namespace.clone(),
+                    namespace: match &*backend.namespace {
+                        "" => provider_namespace(state, &backend.hostname, state.root_namespace()),
+                        namespace => namespace.to_owned(),
+                    },
                     hostname: backend.hostname.clone(),
                     port: backend.port.into(),
                 });

@@ -16,7 +16,7 @@ use super::waypoint::WaypointService;
 use crate::index::budget::{Charges, Item};
 use crate::index::derived::Resource;
 use crate::index::state::State;
-use crate::index::workloads::hosts::{exported_entry, resolve_host};
+use crate::index::workloads::hosts::{exported_entry, provider_namespace, resolve_host};
 use crate::input::route::{ParentKey, matching_names, tcp_ports};
 use crate::output::xds::{ResourceType, proxies_of, workload};
 
@@ -265,7 +265,7 @@ fn allows_plaintext(state: &State, destination: DestinationPort<'_>) -> bool {
     })
 }
 
-/// The port of an extension provider, as the root namespace sees it. An empty `namespace` stands for that of the host.
+/// The port of an extension provider, as the root namespace sees it.
 fn provider_port<'a>(
     state: &'a State,
     namespace: &'a str,
@@ -273,15 +273,10 @@ fn provider_port<'a>(
     port: u32,
 ) -> DestinationPort<'a> {
     let client = state.root_namespace();
-    let namespace = match namespace {
-        "" => {
-            let visible = resolve_host(state, host, client).map(|host| host.namespace);
-            let hidden = || Some(&state.workloads.entries.claimants(host).next()?.0.namespace);
-            visible
-                .or_else(hidden)
-                .map_or(client, |namespace| namespace)
-        }
-        namespace => namespace,
+    let namespace = if namespace.is_empty() {
+        client
+    } else {
+        namespace
     };
     DestinationPort {
         client,
@@ -322,7 +317,11 @@ pub(crate) fn unreachable_authorizer(state: &State, name: &str, client: &str) ->
             "{host} is an ExternalName Service: name its target {target}"
         ));
     }
-    let port = provider_port(state, &authorizer.namespace, host, authorizer.port);
+    let namespace = match &*authorizer.namespace {
+        "" => provider_namespace(state, host, client),
+        namespace => namespace.to_owned(),
+    };
+    let port = provider_port(state, &namespace, host, authorizer.port);
     let error = DestinationPort { client, ..port }
         .traffic_policy(state)
         .err()?;

@@ -189,6 +189,29 @@ pub(crate) fn resolve_host<'s>(
         .or_else(public_entry)
 }
 
+/// The namespace of an extension provider's host for the proxies of `client`, if the mesh configuration names none. Proxies cannot
+/// tell which is meant, and another namespace's newer entry must not get the calls. Empty while no object has the host.
+pub(crate) fn provider_namespace(state: &State, host: &str, client: &str) -> String {
+    let visible = exported_entry(state, host, client, client)
+        .or_else(|| resolve_host(state, host, state.root_namespace()));
+    let namespace = visible
+        .map(|host| host.namespace.clone())
+        .or_else(|| Some(state.mesh().parse_hostname(host)?.namespace))
+        .or_else(|| {
+            Some(
+                state
+                    .workloads
+                    .entries
+                    .claimants(host)
+                    .next()?
+                    .0
+                    .namespace
+                    .clone(),
+            )
+        });
+    namespace.as_deref().unwrap_or_default().to_owned()
+}
+
 /// The definition of a host by a ServiceEntry in the namespace `owner`, if clients in `client` see it.
 pub(crate) fn exported_entry<'s>(
     state: &'s State,

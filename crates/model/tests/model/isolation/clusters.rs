@@ -252,3 +252,44 @@ fn the_root_namespace_gets_tls_if_its_rule_or_the_hosts_asks_for_it() {
         assert_eq!(uses_tls(&cluster, "istio-system", "istio-system"), Ok(true));
     }
 }
+
+#[test]
+fn another_namespaces_entry_does_not_get_the_calls_to_a_provider() {
+    let providers = "---
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: istio, namespace: istio-system}
+data:
+  mesh: |
+    extensionProviders:
+    - {name: service, envoyExtAuthzHttp: {service: authz.strict.svc.cluster.local, port: 80}}
+    - {name: entry, envoyExtAuthzHttp: {service: bank.example, port: 80}}
+    - {name: logs, envoyOtelAls: {service: bank.example, port: 80}}
+---
+apiVersion: telemetry.istio.io/v1
+kind: Telemetry
+metadata: {name: logs, namespace: shop}
+spec: {accessLogging: [{providers: [{name: logs}]}]}
+---
+apiVersion: networking.istio.io/v1
+kind: ServiceEntry
+metadata: {name: claim, namespace: acme}
+spec: {hosts: [bank.example, authz.strict.svc.cluster.local], exportTo: [.], resolution: DNS, ports: [{name: http, number: 80, protocol: HTTP2}]}
+";
+    let cluster = Cluster::of(&[BANK, &waypoint("shop"), providers].concat());
+
+    let settings = cluster.decoded::<wire::Waypoint>(ResourceType::Waypoint);
+    let authorizers = settings.iter().flat_map(|settings| &settings.authorizers);
+    let namespaces = Vec::from_iter(authorizers.map(|authorizer| &*authorizer.namespace));
+    assert_eq!(namespaces, ["strict", "bank"]);
+
+    let logs = cluster.decoded::<proto::telemetry::ConnectionLogs>(ResourceType::ConnectionLogs);
+    let collectors = logs
+        .iter()
+        .flat_map(|logs| &logs.sent)
+        .flat_map(|logs| &logs.collectors);
+    assert_eq!(
+        Vec::from_iter(collectors.map(|collector| &*collector.namespace)),
+        ["bank"]
+    );
+}
