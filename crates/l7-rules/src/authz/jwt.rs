@@ -14,7 +14,7 @@
 mod locations;
 mod verify;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
@@ -34,14 +34,17 @@ use crate::validate;
 /// Claims that are always treated as space-delimited lists.
 const SPACE_DELIMITED: [&str; 2] = ["scope", "permission"];
 
+/// What a header with a claim takes of a request's budget at least, which limits their number.
+const MIN_HEADER_COST: usize = 4096;
+
 /// One JWT rule of a RequestAuthentication: an issuer, its JWKS, and where to find its tokens.
 #[derive(Debug)]
 pub struct JwtRule {
     /// The RequestAuthentication that it comes from, as "namespace/name".
     resource: Box<str>,
     issuer: Box<str>,
-    /// The JWT must have one of these; if empty, any audience is accepted.
-    audiences: Box<[Box<str>]>,
+    /// The JWT must have one of these, without scheme and last slash; if empty, any audience is accepted.
+    audiences: HashSet<Box<str>>,
     keys: Result<Arc<Jwks>, String>,
     /// Identifies the fetch that its keys come from; empty if they are not fetched.
     keys_source: Box<str>,
@@ -92,11 +95,14 @@ impl JwtRule {
             Ok((name, output.claim.as_str().into()))
         });
         let now = UNIX_EPOCH.elapsed().unwrap_or_default();
-        let boxed = |list: &[String]| list.iter().map(|item| item.as_str().into()).collect();
         Ok(Self {
             resource: rule.of.as_str().into(),
             issuer: rule.issuer.as_str().into(),
-            audiences: boxed(&rule.audiences),
+            audiences: rule
+                .audiences
+                .iter()
+                .map(|audience| verify::bare_audience(audience).into())
+                .collect(),
             keys: parse_keys(rule).map(Arc::new),
             keys_source: rule.keys_source.as_str().into(),
             // A time in the future would keep these keys past their revocation.
@@ -107,7 +113,11 @@ impl JwtRule {
                 .map(|name| header("payload_header", name))
                 .transpose()?,
             claim_headers: claims.collect::<Result<_, JwtRuleError>>()?,
-            space_delimited: boxed(&rule.space_delimited),
+            space_delimited: rule
+                .space_delimited
+                .iter()
+                .map(|name| name.as_str().into())
+                .collect(),
         })
     }
 
@@ -176,7 +186,7 @@ pub fn authenticate<'r>(
     let mut valid = Vec::new();
     let mut budget = Budget::default();
     for rule in rules {
-        budget.read(
+        budget.charge(
             rule.locations
                 .searched_bytes(&head.headers, head.uri.query()),
         )?;
@@ -214,7 +224,7 @@ pub fn authenticate<'r>(
             }
             head.headers.remove(name);
         }
-        rule.write_output_headers(&jwt, &claims, &mut head.headers);
+        rule.write_output_headers(&jwt, &claims, &mut head.headers, &mut budget)?;
         verified.get_or_insert_with(|| rule.split_claims(claims));
     }
     Ok(verified.map(|claims| VerifiedJwt { claims, consumed }))
@@ -226,7 +236,8 @@ impl JwtRule {
         jwt: &ExtractedJwt,
         claims: &Map<String, Value>,
         headers: &mut HeaderMap,
-    ) {
+        budget: &mut Budget,
+    ) -> Result<(), JwtError> {
         if let Some(name) = &self.payload_header
             && let Some(payload) = jwt.token.split('.').nth(1)
             && let Ok(value) = HeaderValue::from_str(payload)
@@ -246,10 +257,12 @@ impl JwtRule {
                 }
                 None | Some(Value::Null) => continue,
             };
+            budget.charge(text.len().max(MIN_HEADER_COST))?;
             if let Ok(value) = HeaderValue::from_str(&text) {
                 headers.insert(name, value);
             }
         }
+        Ok(())
     }
 
     /// Splits space-delimited claims into lists.

@@ -525,3 +525,21 @@ fn the_work_for_one_request_is_limited() {
         Some(JwtError::TooCostly)
     );
 }
+
+#[test]
+fn the_headers_that_are_written_for_one_request_are_limited() {
+    let issuer = Issuer::new("a");
+    let bearer = format!("Bearer {}", issuer.token(json!({})));
+    for (count, expected) in [(1000, None), (1100, Some(JwtError::TooCostly))] {
+        let mut rule = issuer.rule();
+        rule.claim_headers.resize_with(count, Default::default);
+        for (index, output) in rule.claim_headers.iter_mut().enumerate() {
+            output.header = format!("x-{index}");
+            output.claim = "sub".to_owned();
+        }
+        assert_eq!(
+            run_rules(&[rule], &mut head("/", &[("authorization", &bearer)])).err(),
+            expected
+        );
+    }
+}

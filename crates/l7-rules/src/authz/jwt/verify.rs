@@ -63,8 +63,8 @@ impl Default for Budget {
 }
 
 impl Budget {
-    /// Charges text that is searched or decoded.
-    pub(super) fn read(&mut self, bytes: usize) -> Result<(), JwtError> {
+    /// Charges text that is searched, decoded or written.
+    pub(super) fn charge(&mut self, bytes: usize) -> Result<(), JwtError> {
         self.bytes = self.bytes.checked_sub(bytes).ok_or(JwtError::TooCostly)?;
         Ok(())
     }
@@ -116,10 +116,7 @@ pub(super) fn verify(
     if time("exp")?.is_some_and(|until| until < (now - CLOCK_SKEW_SECS) as f64) {
         return Err(JwtError::Expired);
     }
-    let is_allowed = |text: &str| {
-        let mut audiences = rule.audiences.iter();
-        audiences.any(|audience| bare_audience(audience) == bare_audience(text))
-    };
+    let is_allowed = |text: &str| rule.audiences.contains(bare_audience(text));
     if !rule.audiences.is_empty() && !any_string(claims.get("aud"), is_allowed) {
         return Err(JwtError::Audience);
     }
@@ -144,7 +141,7 @@ fn json_object(bytes: &[u8]) -> Option<Map<String, Value>> {
 }
 
 /// An audience without `http://` or `https://` and without a last slash, which is how Envoy compares them.
-fn bare_audience(audience: &str) -> &str {
+pub(super) fn bare_audience(audience: &str) -> &str {
     let rest = audience
         .strip_prefix("http://")
         .or_else(|| audience.strip_prefix("https://"));
