@@ -19,7 +19,9 @@ use ipnet::IpNet;
 use ops::env_vars::split_list;
 
 use self::host::Host;
-use crate::rules::plan::{Dns, Exclusions, Families, MachineOptions, Tunnels, machine_plan};
+use crate::rules::plan::{
+    Dns, Exclusions, Families, MachineOptions, Tunnels, bridges_table, machine_plan,
+};
 use crate::rules::program;
 
 #[derive(Debug, Parser)]
@@ -31,7 +33,9 @@ use crate::rules::program;
 pub enum Arguments {
     /// Installs or updates the rules in this network namespace; open connections are not affected
     Apply(Options),
-    /// Prints the rules that `apply` would install
+    /// Updates only the rules for bridges, as is needed after br_netfilter is loaded or a network is created
+    Bridges,
+    /// Prints the rules that `apply` would install, except those for bridges
     Print(Options),
     /// Removes the rules
     Remove,
@@ -138,6 +142,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<String> {
     Ok(match arguments {
         Arguments::Print(options) => machine_plan(&options.into()).to_string(),
         Arguments::Apply(options) => apply(&netns()?, options)?,
+        Arguments::Bridges => apply_bridges(&netns()?)?.to_owned(),
         Arguments::Remove => {
             program::remove_machine(&netns()?).context("removing the capture rules")?;
             "the capture rules are removed".to_owned()
@@ -197,8 +202,20 @@ fn apply(netns: &Netns, options: &Options) -> anyhow::Result<String> {
     }
 
     program::apply_machine(netns, &machine_plan(&plan)).context("installing the capture rules")?;
+    apply_bridges(netns)?;
     report.push("the capture rules are installed".to_owned());
     Ok(report.join("\n"))
+}
+
+fn apply_bridges(netns: &Netns) -> anyhow::Result<&'static str> {
+    let subnets = host::subnets().context("reading the machine's addresses")?;
+    let is_captured = program::apply_bridges(netns, bridges_table(&subnets))
+        .context("installing the rules for bridges")?;
+    Ok(if is_captured {
+        "the rules for bridges are installed"
+    } else {
+        "the machine is not captured, so nothing was changed"
+    })
 }
 
 #[cfg(test)]

@@ -84,6 +84,8 @@ pub const PROBE_SET_V6: &str = "istio-inpod-probes-v6";
 
 /// The table that captures UDP, in pods that opt in.
 pub const UDP_TABLE: &str = "culvert-udp";
+/// A machine's rules for bridges and containers, which depend on no setting.
+pub const BRIDGES_TABLE: &str = "culvert-bridges";
 /// Takes the application's replies to datagrams from a tunnel. Unlike its other datagrams, they never leave in plaintext.
 pub const UDP_REPLY_PORT: u16 = INBOUND_HBONE_PORT;
 /// Set on each captured datagram. ztunnel's sockets accept no others.

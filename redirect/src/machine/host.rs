@@ -3,11 +3,14 @@
 
 use std::collections::BTreeSet;
 use std::fs;
+use std::net::IpAddr;
 
 use capture::contract::{
-    CONNECTION_MARK, MANGLE_TABLE, NAT_TABLE, ORIGINAL_SOURCE_MARK, PACKET_MARK, RAW_TABLE,
+    BRIDGES_TABLE, CONNECTION_MARK, MANGLE_TABLE, NAT_TABLE, ORIGINAL_SOURCE_MARK, PACKET_MARK,
+    RAW_TABLE,
 };
 use capture::xtables;
+use ipnet::IpNet;
 use libc::{
     NF_INET_FORWARD as FORWARD, NF_INET_LOCAL_IN as INPUT, NF_INET_LOCAL_OUT as OUTPUT,
     NF_INET_POST_ROUTING as POSTROUTING, NF_INET_PRE_ROUTING as PREROUTING,
@@ -136,7 +139,9 @@ impl Host {
 /// The machine's own tables.
 fn read_tables() -> anyhow::Result<Vec<Table>> {
     let mut tables = firewall::read()?;
-    tables.retain(|table| ![MANGLE_TABLE, NAT_TABLE, RAW_TABLE].contains(&&*table.name));
+    tables.retain(|table| {
+        ![MANGLE_TABLE, NAT_TABLE, RAW_TABLE, BRIDGES_TABLE].contains(&&*table.name)
+    });
     for version in FAMILIES.map(version) {
         for name in xtables::names(version)? {
             tables.push(legacy::outline(
@@ -245,6 +250,21 @@ fn own_addresses() -> nix::Result<Vec<Vec<u8>>> {
     Ok(getifaddrs()?
         .filter_map(|interface| octets(interface.address?))
         .collect())
+}
+
+/// The subnets of the interfaces, without loopback, link-local and single addresses.
+pub(super) fn subnets() -> nix::Result<Vec<IpNet>> {
+    let ip = |address: SockaddrStorage| match address.as_sockaddr_in() {
+        Some(address) => Some(IpAddr::V4(address.ip())),
+        None => Some(IpAddr::V6(address.as_sockaddr_in6()?.ip())),
+    };
+    let subnets = getifaddrs()?.filter_map(|interface| {
+        let subnet = IpNet::with_netmask(ip(interface.address?)?, ip(interface.netmask?)?).ok()?;
+        let is_link_local = matches!(subnet.addr(), IpAddr::V6(ip) if ip.is_unicast_link_local());
+        let has_others = subnet.prefix_len() < subnet.max_prefix_len();
+        (has_others && !is_link_local && !subnet.addr().is_loopback()).then(|| subnet.trunc())
+    });
+    Ok(BTreeSet::from_iter(subnets).into_iter().collect())
 }
 
 /// Docker's own restrictions name one of its bridges, or protect a loopback address.

@@ -8,7 +8,7 @@ use std::io;
 use std::path::PathBuf;
 
 use capture::Netns;
-use capture::contract::{MANGLE_TABLE, NAT_TABLE};
+use capture::contract::{BRIDGES_TABLE, MANGLE_TABLE, NAT_TABLE};
 use tracing::{info, warn};
 
 use crate::rules::istio::{HOST_CHAINS, IptablesError, IstioRules, POD_CHAINS};
@@ -147,22 +147,27 @@ pub fn remove(netns: &Netns) -> Result<(), ProgramError> {
 /// Applies a machine's plan, and removes the routing that earlier releases gave a machine.
 pub fn apply_machine(netns: &Netns, plan: &PodPlan) -> Result<(), ProgramError> {
     apply(netns, plan)?;
-    let mangle = plan
-        .tables
-        .iter()
-        .find(|table| table.name == MANGLE_TABLE)
-        .cloned();
-    in_netns(netns, move || {
-        // Its chain for bridges must be newer than the hooks of `br_netfilter`.
-        mangle.as_ref().map(nftables::recreate).transpose()?;
+    in_netns(netns, || {
         Ok(routes::remove_if_selected(&FAMILIES.map(plan::routing))?)
+    })
+}
+
+/// Creates a machine's table for bridges again, so that its hooks are newer than those of `br_netfilter`.
+/// Returns whether the machine is captured; if not, nothing is changed.
+pub fn apply_bridges(netns: &Netns, table: Table) -> Result<bool, ProgramError> {
+    in_netns(netns, move || {
+        let is_captured = !nftables::existing(&[NAT_TABLE])?.is_empty();
+        if is_captured {
+            nftables::recreate(&table)?;
+        }
+        Ok(is_captured)
     })
 }
 
 /// Removes the rules of this and of earlier releases from a machine, and nothing else.
 pub fn remove_machine(netns: &Netns) -> Result<(), ProgramError> {
     in_netns(netns, || {
-        nftables::remove(&POD_TABLES)?;
+        nftables::remove(&[&POD_TABLES[..], &[BRIDGES_TABLE]].concat())?;
         routes::remove(&FAMILIES.map(plan::machine_routing))?;
         Ok(routes::remove_if_selected(&FAMILIES.map(plan::routing))?)
     })

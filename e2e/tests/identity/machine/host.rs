@@ -115,7 +115,12 @@ fn serves_a_container(machine: &Machine) -> Result<()> {
     ))?;
 
     // As `culvert-bridges.service` does.
-    shell(machine.unit("ExecStartPre")?.trim_start_matches('+'))?;
+    shell(
+        &machine
+            .unit("ExecStartPre")?
+            .trim_start_matches('+')
+            .replace(" apply", " bridges"),
+    )?;
 
     // Both pass ztunnel, and so its policies.
     let published = own(PUBLISHED).to_string();
@@ -128,6 +133,17 @@ fn serves_a_container(machine: &Machine) -> Result<()> {
 
     let mut server = lab().exec_command("resolver", &["serve", &format!("echo={ECHO}")]);
     let _server = Process(server.spawn()?);
+    // A second container calls the first one's published port.
+    let sibling = format!(
+        "ip link add veth8 type veth peer name eth8; ip link set veth8 master bridge0 up
+        unshare -n bash -ec 'nsenter -t $PPID -n ip link set eth8 netns $$; ip address add 10.77.9.3/24 dev eth8; ip link set eth8 up
+          exec 3<>/dev/tcp/10.77.9.1/{PUBLISHED}; echo ping >&3; read -t 60 line <&3'; true"
+    );
+    shell(&sibling)?;
+
+    // A saved firewall must load at the next boot.
+    shell("(echo flush ruleset; nft list ruleset) | unshare -n nft -f /dev/stdin")?;
+
     for server in [resolver().v4.to_string(), "10.77.9.1".to_owned()] {
         eventually(
             &format!("the container's connection to {server}"),

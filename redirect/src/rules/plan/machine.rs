@@ -8,7 +8,7 @@
 //! - It has its own routing tables and rules.
 
 use capture::contract::{
-    CONNECTION_MARK, DIVERTED_MARK, INBOUND_HBONE_PORT, INBOUND_PLAINTEXT_PORT,
+    BRIDGES_TABLE, CONNECTION_MARK, DIVERTED_MARK, INBOUND_HBONE_PORT, INBOUND_PLAINTEXT_PORT,
     MACHINE_ROUTE_TABLE, MACHINE_RULE_PRIORITY, MANGLE_TABLE, NAT_TABLE, ORIGINAL_SOURCE_MARK,
     OUTBOUND_PORT, PACKET_MARK, RAW_TABLE,
 };
@@ -70,19 +70,28 @@ pub fn machine_plan(options: &MachineOptions) -> PodPlan {
     }
 }
 
+/// The rules that depend on the machine's bridges and `subnets`, and not on its options.
+pub fn bridges_table(subnets: &[IpNet]) -> Table {
+    Table {
+        name: BRIDGES_TABLE,
+        sets: Vec::new(),
+        chains: vec![bridged_chain(), hairpin_chain(subnets)],
+    }
+}
+
 /// A machine's routing rule of one family.
 pub fn machine_routing(family: Family) -> Routing {
     Routing {
         priority: MACHINE_RULE_PRIORITY,
         table: MACHINE_ROUTE_TABLE,
+        covers_bound_sockets: true,
         ..routing(family)
     }
 }
 
 /// Matches the first packet of a plaintext connection to the machine.
-fn inbound_plaintext(family: Family) -> [Match; 5] {
+fn inbound_plaintext() -> [Match; 4] {
     [
-        Match::Family(family),
         Match::NewConnection,
         Match::FromNetwork,
         Match::DestinationPort(Transport::Tcp, CmpOp::Ne, INBOUND_HBONE_PORT),
@@ -90,12 +99,14 @@ fn inbound_plaintext(family: Family) -> [Match; 5] {
     ]
 }
 
-fn mangle_table(options: &MachineOptions) -> Table {
-    let diverted = || Match::ConnectionMark(CmpOp::Eq, DIVERTED_MARK);
-    let to_application = || Match::ConnectionMark(CmpOp::Eq, CONNECTION_MARK);
-    let tproxy = || Match::Tproxy(Transport::Tcp, INBOUND_PLAINTEXT_PORT);
+fn tproxy() -> Match {
+    Match::Tproxy(Transport::Tcp, INBOUND_PLAINTEXT_PORT)
+}
 
-    let assign_socket = vec![
+/// Gives the packets of a diverted connection to ztunnel.
+fn assign_socket() -> Vec<Rule> {
+    let diverted = || Match::ConnectionMark(CmpOp::Eq, DIVERTED_MARK);
+    vec![
         // NAT changes the source port if a recent connection of ztunnel had the same. `tproxy` would look up the old one.
         rule(
             [diverted(), Match::SourceTranslated, Match::NoSyn],
@@ -104,14 +115,18 @@ fn mangle_table(options: &MachineOptions) -> Table {
         // Every packet, or a SYN cookie would be answered by the application's own listener.
         rule([diverted(), tproxy()], Action::Accept),
         rule([diverted()], Action::Drop),
-    ];
+    ]
+}
+
+fn mangle_table(options: &MachineOptions) -> Table {
+    let to_application = || Match::ConnectionMark(CmpOp::Eq, CONNECTION_MARK);
 
     // A container's replies to ztunnel, which connects from the client's address.
     let mut prerouting = vec![rule(
         [to_application(), Match::FromNetwork],
         Action::RestoreMark,
     )];
-    prerouting.extend(assign_socket.iter().cloned());
+    prerouting.extend(assign_socket());
     if options.tunnels == Tunnels::Dropped {
         let hbone = Match::DestinationPort(Transport::Tcp, CmpOp::Eq, INBOUND_HBONE_PORT);
         let matches = [
@@ -123,15 +138,15 @@ fn mangle_table(options: &MachineOptions) -> Table {
         prerouting.push(rule(matches, Action::Drop));
     }
     prerouting.extend(options.inbound.rules(Match::SourceRange));
-    prerouting.extend(families(options.families).map(|family| {
-        Rule {
-            matches: inbound_plaintext(family)
-                .into_iter()
-                .chain([tproxy()])
-                .collect(),
-            action: Action::MarkConnection(DIVERTED_MARK),
-        }
-    }));
+
+    // `nft` cannot load a rule that has both a family and `tproxy` without one, and so no firewall that was saved with it.
+    if options.families == Families::V4 {
+        prerouting.push(rule([Match::Family(Family::V6)], Action::Accept));
+    }
+    prerouting.push(Rule::new(
+        inbound_plaintext().into_iter().chain([tproxy()]),
+        Action::MarkConnection(DIVERTED_MARK),
+    ));
 
     let mut output = vec![
         rule(
@@ -169,13 +184,12 @@ fn mangle_table(options: &MachineOptions) -> Table {
         ));
     }
 
-    let mut chains = pod_chains(
+    let chains = pod_chains(
         [ChainKind::Filter, ChainKind::Route],
         -150,
         prerouting,
         output,
     );
-    chains.push(bridged_chain(assign_socket));
     Table {
         name: MANGLE_TABLE,
         sets: Vec::new(),
@@ -186,7 +200,7 @@ fn mangle_table(options: &MachineOptions) -> Table {
 /// With `br_netfilter`, a bridge runs the prerouting hook itself. The kernel then forgets the socket that `tproxy` has chosen, and a
 /// hook of the first priority ends the packet's second pass. This chain runs before that hook if it was created later. Other
 /// packets from the network are not tracked yet, so its rules do not match them.
-fn bridged_chain(rules: Vec<Rule>) -> Chain {
+fn bridged_chain() -> Chain {
     Chain {
         name: "bridged",
         base: Some(BaseChain {
@@ -194,7 +208,7 @@ fn bridged_chain(rules: Vec<Rule>) -> Chain {
             hook: Hook::Prerouting,
             priority: i32::MIN,
         }),
-        rules,
+        rules: assign_socket(),
     }
 }
 
@@ -207,8 +221,10 @@ fn nat_table(options: &MachineOptions) -> Table {
             Action::KeepDestination(family),
         ));
         // `tproxy` found no transparent listener: ztunnel is down and the connection is refused, or it is an older one.
-        prerouting.push(rule(
-            inbound_plaintext(family),
+        prerouting.push(Rule::new(
+            [Match::Family(family)]
+                .into_iter()
+                .chain(inbound_plaintext()),
             Action::Redirect(INBOUND_PLAINTEXT_PORT),
         ));
     }
@@ -219,16 +235,50 @@ fn nat_table(options: &MachineOptions) -> Table {
     let at = output.iter().position(redirects).unwrap_or(output.len());
     output.splice(at..at, options.outbound.rules(Match::DestinationRange));
 
+    let chains = pod_chains(
+        [ChainKind::Nat, ChainKind::Nat],
+        NAT_PRIORITY,
+        prerouting,
+        output,
+    );
     Table {
         name: NAT_TABLE,
         sets: Vec::new(),
-        chains: pod_chains(
-            [ChainKind::Nat, ChainKind::Nat],
-            NAT_PRIORITY,
-            prerouting,
-            output,
-        ),
+        chains,
     }
+}
+
+/// ztunnel connects from the client's address. If DNAT leads to the client's own subnet, as when a container calls a published port,
+/// the replies would go straight to the client.
+fn hairpin_chain(subnets: &[IpNet]) -> Chain {
+    // Docker creates its networks at any time, from these pools.
+    let large = (17..=31).map(|second| IpNet::new_assert([172, second, 0, 0].into(), 16));
+    let small = (0..16).map(|index| IpNet::new_assert([192, 168, 16 * index, 0].into(), 20));
+    let has_own_subnet = |pool: &IpNet| subnets.iter().any(|subnet| pool.contains(subnet));
+    let pools = large.chain(small).filter(|pool| !has_own_subnet(pool));
+
+    let mut rules = vec![
+        rule(
+            [Match::PacketMark(CmpOp::Ne, ORIGINAL_SOURCE_MARK)],
+            Action::Accept,
+        ),
+        rule(
+            [Match::OutInterface(CmpOp::Eq, "lo".to_owned())],
+            Action::Accept,
+        ),
+    ];
+    rules.extend(subnets.iter().copied().chain(pools).map(|subnet| {
+        rule(
+            [Match::SourceRange(subnet), Match::DestinationRange(subnet)],
+            Action::Masquerade,
+        )
+    }));
+    let base = BaseChain {
+        kind: ChainKind::Nat,
+        hook: Hook::Postrouting,
+        priority: libc::NF_IP_PRI_NAT_SRC - 1,
+    };
+    base.with_rules(rules)
 }
 
 /// Unlike in a pod, DNS replies stay in the default zone, where the queries of containers are tracked.
