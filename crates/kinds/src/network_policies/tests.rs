@@ -74,6 +74,7 @@ fn allows(spec: &str, flow: &Flow, direction: Direction) -> bool {
 fn a_policy_isolates_the_pods_and_directions_that_it_names() {
     for (spec, egress, ingress) in [
         ("podSelector: {}", true, false),
+        ("podSelector: null", true, false),
         ("egress: []", true, false),
         ("egress: [{ports: [{port: 1}]}]", false, false),
         ("policyTypes: [Egress]", false, true),
@@ -186,6 +187,9 @@ fn a_mistake_denies_with_a_problem() {
         "ingress: [{ports: [{port: 65616}]}]",
         "ingress: [{ports: 81}]",
         "policyTypes: [ingress]",
+        "podSelector: null, ingress: [{}]",
+        "podSelector: {matchLabels: {app: null}}, ingress: [{}]",
+        "ingress: [{}], egress: null",
         "ingress: [{from: null}]",
         "ingress: [{from: [{podSelector: {matchLabels: null}}]}]",
         "ingress: [{from: [{namespaceSelector: {}, podSelector: null}]}]",

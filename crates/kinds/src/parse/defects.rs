@@ -63,6 +63,23 @@ pub(super) fn empty_values(kind: Kind, object: &Node<'_>) -> Vec<Defect> {
         add_empty_values(spec, "spec", path, &mut defects);
     }
 
+    // A policy without rules often has no selector, and one with `policyTypes` has said what it isolates.
+    if kind == Kind::NetworkPolicy {
+        let has = |key| spec.field(key).is_some_and(|value| !value.is_null());
+        let has_rules = ["ingress", "egress"].into_iter().any(|key| {
+            spec.field(key).is_some_and(
+                |rules| matches!(&rules.value, Value::Sequence(rules) if !rules.is_empty()),
+            )
+        });
+        if has_rules {
+            add_empty_values(spec, "spec", ".podSelector", &mut defects);
+            add_empty_values(spec, "spec", ".podSelector.*", &mut defects);
+        }
+        if !has("policyTypes") {
+            add_empty_values(spec, "spec", ".egress", &mut defects);
+        }
+    }
+
     // Decoding skips a misspelt key without a value, and an empty rule matches everything.
     if kind == Kind::AuthorizationPolicy {
         let mut keys = Vec::new();

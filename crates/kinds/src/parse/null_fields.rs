@@ -122,6 +122,7 @@ pub(super) fn paths_in_files(kind: Kind) -> &'static [&'static str] {
         ],
         Kind::NetworkPolicy => &[
             ".policyTypes",
+            ".podSelector.matchLabels{}",
             ".ingress[].from",
             ".ingress[].from[].*",
             ".ingress[].from[].podSelector.*",
