@@ -168,7 +168,7 @@ pub enum RouteError {
     /// Endpoints lead from one cluster IP to the next without reaching a workload.
     #[error("endpoint {0} is a cluster IP whose endpoints are cluster IPs again")]
     EndpointLoop(SocketAddr),
-    /// The on-demand lookup of a declared endpoint's address failed.
+    /// The on-demand lookup of a declared endpoint's address failed, or the destination of tunnelled UDP has been deleted.
     #[error("the owner of endpoint {endpoint} is unknown: {cause}")]
     UnknownOwner { endpoint: SocketAddr, cause: String },
     #[error("service {service} cannot take the connection: {reason}")]

@@ -225,7 +225,7 @@ impl Upstream {
             return false;
         };
         let is_same = |endpoint: &UdpEndpoint<'_>| {
-            endpoint.is_eligible
+            endpoint.keeps_flows()
                 && endpoint.address == self.address
                 && takes_tunnel(xds, proxy, endpoint) == self.is_tunnelled
         };

@@ -96,6 +96,7 @@ impl Interner {
             linkerd: _,
             network_policy,
             udp_tunnel: _,
+            draining: _,
             udp_services: _,
         } = template;
         if let Some(pod) = network_policy {

@@ -41,6 +41,8 @@ pub struct Service {
     pub cluster_waypoints: Option<Box<ClusterWaypoints>>,
     /// The host of a headless Service, if this stands for one of its endpoints on another network.
     pub member_of: Option<Box<str>>,
+    /// Those of its load balancer, which nodes translate like a cluster IP.
+    pub balancer_addresses: Box<[IpAddr]>,
     /// How an endpoint is chosen.
     pub load_balancer: LoadBalancer,
     /// The IP families that its endpoints may use.
@@ -79,6 +81,7 @@ impl Service {
             exposed: false,
             cluster_waypoints: None,
             member_of: None,
+            balancer_addresses: Box::default(),
             load_balancer: LoadBalancer::default(),
             ip_families: IpFamilies::Automatic,
             canonical: false,

@@ -256,6 +256,18 @@ impl Store {
         }
     }
 
+    /// The Service whose load balancer has this address, unless something of the mesh has it too.
+    pub fn service_by_balancer(
+        &self,
+        network: &str,
+        address: std::net::SocketAddr,
+    ) -> Option<&Arc<Service>> {
+        let service = self.services.by_balancer(address)?;
+        self.kubernetes_owner(network, address.ip())
+            .is_none()
+            .then_some(service)
+    }
+
     /// Resolves a hostname to a service, for a client in the given namespace.
     pub fn service_by_host(
         &self,

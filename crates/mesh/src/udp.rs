@@ -20,6 +20,13 @@ pub struct UdpEndpoint<'s> {
     pub is_eligible: bool,
 }
 
+impl UdpEndpoint<'_> {
+    /// As under kube-proxy, a terminating pod keeps its flows for as long as it serves.
+    pub fn keeps_flows(&self) -> bool {
+        self.is_eligible || self.workload.draining
+    }
+}
+
 /// The endpoints in the client's cluster and network that have an address, preferably of the family of `dialled`.
 pub fn endpoints<'s>(
     store: &'s Store,

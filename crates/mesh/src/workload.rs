@@ -97,6 +97,8 @@ pub struct WorkloadTemplate {
     pub network_policy: Option<Arc<network_policy::Pod>>,
     /// Whether its UDP is captured, so that it accepts CONNECT-UDP.
     pub udp_tunnel: bool,
+    /// Whether it is being deleted but still serves, and so keeps its UDP flows.
+    pub draining: bool,
     /// The UDP ports whose target port is not the one in `services`.
     pub udp_services: Box<[Membership]>,
 }
@@ -160,6 +162,7 @@ impl Workload {
             linkerd: None,
             network_policy: None,
             udp_tunnel: false,
+            draining: false,
             udp_services: Box::default(),
         };
         Self {

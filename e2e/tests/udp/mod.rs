@@ -3,6 +3,7 @@
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
+mod deletion;
 mod envoy;
 mod gateway;
 mod programs;

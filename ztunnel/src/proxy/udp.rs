@@ -16,6 +16,7 @@ mod flows;
 mod handover;
 pub(super) mod inbound;
 mod outbound;
+mod tunnelled;
 
 use std::cell::RefCell;
 use std::io;

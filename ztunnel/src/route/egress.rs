@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
 //! What the client's NetworkPolicies decide of an outbound route.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
 use mesh::balance::{self, PortRule};
-use mesh::{Service, Store};
+use mesh::{Service, Store, Workload};
 use network_policy::{Direction, Endpoint, Flow, Protocol};
 use proxy_core::network_policies::check;
 
@@ -22,7 +22,10 @@ impl Egress<'_> {
     /// The flow that the client's egress rules must allow. `None` if there is no route, or the waypoint decides.
     pub(crate) fn flow(&self, route: &Route) -> Option<Flow> {
         let destination = match route {
-            Route::Passthrough { destination } | Route::Direct { destination, .. } => *destination,
+            Route::Passthrough { destination } => {
+                self.behind_balancer(*destination).unwrap_or(*destination)
+            }
+            Route::Direct { destination, .. } => *destination,
             Route::Hbone {
                 tunnel, authority, ..
             } => SocketAddr::new(tunnel.ip(), authority.port()),
@@ -35,30 +38,35 @@ impl Egress<'_> {
                 tunnel,
                 ..
             } => {
-                let is_own = |namespace: &str| {
-                    self.source
-                        .pod
-                        .iter()
-                        .all(|pod| *pod.namespace == *namespace)
-                };
-                if is_own(&waypoint.namespace) || is_own(&service.namespace) {
-                    return None;
-                }
-
-                // Another namespace's waypoint sees the data, so that namespace must be an allowed peer.
-                let at_waypoint = SocketAddr::new(tunnel.ip(), self.original.port());
-                if self
-                    .pods_of(service)
-                    .chain([at_waypoint])
-                    .any(|to| self.allows(to))
-                {
-                    return None;
-                }
-                self.pods_of(service).next().unwrap_or(at_waypoint)
+                return self.to_waypoint(service, waypoint, tunnel.ip());
             }
             Route::Unresolved(_) | Route::Rejected { .. } => return None,
         };
         Some(self.to(destination))
+    }
+
+    /// The waypoint decides for the endpoint that it picks. But the service's namespace sees the data before that, by its routes and
+    /// plugins, so it must be the client's own or an allowed peer.
+    fn to_waypoint(&self, service: &Service, waypoint: &Workload, address: IpAddr) -> Option<Flow> {
+        if self.source.pod.as_ref()?.namespace == service.namespace {
+            return None;
+        }
+        let mut at_waypoint = self.to(SocketAddr::new(address, self.original.port()));
+        if waypoint.namespace != service.namespace {
+            at_waypoint.destination.pod = None;
+        }
+
+        let pods = self.pods_of(service).map(|pod| self.to(pod));
+        let mut flows = pods.chain([at_waypoint.clone()]);
+        let is_allowed = flows.any(|flow| check(self.store, &flow, &[Direction::Egress]).is_ok());
+        (!is_allowed).then_some(at_waypoint)
+    }
+
+    /// The node translates a load balancer's address. One allowed pod is enough here, and the CNI sees which it is.
+    fn behind_balancer(&self, address: SocketAddr) -> Option<SocketAddr> {
+        let service = self.store.service_by_balancer(self.network, address)?;
+        self.pods_of(service)
+            .find(|pod| check(self.store, &self.to(*pod), &[Direction::Egress]).is_ok())
     }
 
     fn to(&self, destination: SocketAddr) -> Flow {
@@ -68,10 +76,6 @@ impl Egress<'_> {
             protocol: Protocol::Tcp,
             port: destination.port(),
         }
-    }
-
-    fn allows(&self, destination: SocketAddr) -> bool {
-        check(self.store, &self.to(destination), &[Direction::Egress]).is_ok()
     }
 
     /// The endpoints that are pods of the service's namespace. It could name any address as another endpoint.

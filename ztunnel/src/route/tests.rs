@@ -4,6 +4,7 @@ mod declared;
 mod gateway;
 mod inbound;
 mod required_keys;
+mod udp_flows;
 
 use std::sync::LazyLock;
 use std::time::Instant;

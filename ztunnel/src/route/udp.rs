@@ -18,7 +18,7 @@ pub(crate) struct UdpInput<'a> {
     pub source: &'a Workload,
     pub client: SocketAddr,
     pub destination: SocketAddr,
-    /// The flow's endpoint so far, which it keeps while that is eligible.
+    /// The flow's endpoint so far, which it keeps while that serves.
     pub endpoint: Option<SocketAddr>,
 }
 
@@ -39,8 +39,11 @@ impl UdpInput<'_> {
             destination,
             ..
         } = *self;
-        let addressed =
-            store.service_by_vip(&source.network, destination.ip(), Some(&source.namespace));
+        let addressed = store
+            .service_by_balancer(&source.network, destination)
+            .or_else(|| {
+                store.service_by_vip(&source.network, destination.ip(), Some(&source.namespace))
+            });
         let mut route = UdpRoute {
             service: addressed.cloned(),
             workload: None,
@@ -68,7 +71,7 @@ impl UdpInput<'_> {
         let kept = tunnelled
             .iter()
             .copied()
-            .find(|endpoint| endpoint.is_eligible && Some(endpoint.address) == self.endpoint);
+            .find(|endpoint| endpoint.keeps_flows() && Some(endpoint.address) == self.endpoint);
         if let Some(picked) = kept.or_else(|| udp::pick(tunnelled, service, source, self.client)) {
             route.workload = Some(Arc::clone(picked.workload));
             route.endpoint = Some(picked.address);

@@ -43,6 +43,11 @@ fn convert(wire: wire::Service) -> Result<Service, FieldError> {
         cluster_waypoints: wire
             .cluster_waypoints
             .map(|wire| Box::new(cluster_waypoints(*wire))),
+        balancer_addresses: wire
+            .balancer_addresses
+            .iter()
+            .map(|bytes| ip("balancer_addresses", bytes))
+            .collect::<Result<_, _>>()?,
         member_of: Some(wire.member_of)
             .filter(|host| !host.is_empty())
             .map(Into::into),

@@ -64,6 +64,7 @@ fn convert(wire: wire::Workload, uid: &Arc<str>) -> Result<Workload, FieldError>
                 .network_policy
                 .map(|pod| super::network_policies::pod(&wire.namespace, *pod)),
             udp_tunnel: wire.udp_tunnel,
+            draining: wire.draining,
             udp_services: wire
                 .udp_services
                 .into_iter()

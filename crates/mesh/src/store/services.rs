@@ -7,7 +7,7 @@
 
 use std::cmp::Reverse;
 use std::collections::BTreeMap;
-use std::net::IpAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use foldhash::HashMap;
@@ -28,6 +28,7 @@ pub(super) struct ServiceIndex {
     vips: HashMap<Arc<str>, ByAddress>,
     /// By network, then prefix length, then first address. Each list is ordered by namespace and host.
     ranges: HashMap<Arc<str>, BTreeMap<u8, ByAddress>>,
+    balancers: ByAddress,
 }
 
 /// The service and endpoints of a hostname in one namespace.
@@ -50,6 +51,9 @@ impl ServiceIndex {
         self.remove(&service.namespace, &service.hostname);
         let host = self.host_or_insert(&service.namespace, &service.hostname);
         host.service = Some(service.clone());
+        for address in &service.balancer_addresses {
+            insert_service(self.balancers.entry(*address).or_default(), service);
+        }
         for vip in &service.vips {
             let network = self.vips.entry(vip.network.clone()).or_default();
             insert_service(network.entry(vip.address).or_default(), service);
@@ -65,6 +69,9 @@ impl ServiceIndex {
     pub(super) fn remove(&mut self, namespace: &str, hostname: &str) -> Option<Arc<Service>> {
         let service = self.host_mut(namespace, hostname)?.service.take()?;
         self.drop_unused(namespace, hostname);
+        for address in &service.balancer_addresses {
+            remove_service(&mut self.balancers, *address, &service);
+        }
         for vip in &service.vips {
             let Some(network) = self.vips.get_mut(&vip.network) else {
                 continue;
@@ -135,6 +142,12 @@ impl ServiceIndex {
         let kubernetes = candidates.iter().filter(|service| service.is_kubernetes());
         preferred(kubernetes, client_namespace)
             .or_else(|| preferred(candidates.iter(), client_namespace))
+    }
+
+    /// Services may share a load balancer's address, on different ports.
+    pub(super) fn by_balancer(&self, address: SocketAddr) -> Option<&Arc<Service>> {
+        let mut services = self.balancers.get(&address.ip())?.iter();
+        services.find(|service| service.ports.target(address.port()).is_some())
     }
 
     /// The service whose CIDR contains the address. Prefers the client's namespace, then the longest prefix.

@@ -1,5 +1,5 @@
 # A gateway with UDP listeners, one of them on the port of a TCP listener. Of two routes for a listener, the older one wins. One pod
-# of the backend takes UDP in tunnels.
+# of the backend takes UDP in tunnels, and one is draining.
 ---
 apiVersion: gateway.networking.k8s.io/v1
 kind: Gateway
@@ -34,6 +34,7 @@ spec:
   clusterIP: 10.96.0.53
   selector: {app: dns}
   ports: [{name: udp, protocol: UDP, port: 53, targetPort: dns}, {name: tcp, port: 8053}]
+status: {loadBalancer: {ingress: [{ip: 192.0.2.1}, {ip: 192.0.2.2, ipMode: Proxy}]}}
 ---
 apiVersion: v1
 kind: Pod
@@ -44,6 +45,6 @@ status: {podIP: 10.1.0.1, conditions: [{type: Ready, status: 'True'}]}
 # Outside the mesh, the annotation means nothing.
 apiVersion: v1
 kind: Pod
-metadata: {name: dns-1, namespace: edge, uid: dns-1, labels: {app: dns}, annotations: {culvert.io/udp-redirection: enabled}}
+metadata: {name: dns-1, namespace: edge, uid: dns-1, deletionTimestamp: '2026-01-01T00:00:00Z', labels: {app: dns}, annotations: {culvert.io/udp-redirection: enabled}}
 spec: {nodeName: node, containers: [{name: app, ports: [{name: dns, protocol: UDP, containerPort: 5353}]}]}
 status: {podIP: 10.1.0.2, conditions: [{type: Ready, status: 'True'}]}

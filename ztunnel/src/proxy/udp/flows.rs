@@ -22,6 +22,7 @@ use tokio::sync::{Notify, mpsc};
 use tokio_util::sync::CancellationToken;
 use tracing::debug;
 
+use super::tunnelled::TunnelledAddresses;
 use crate::config::UdpConfig;
 use crate::failure::Failure;
 use crate::proxy::connections::TrackedConnection;
@@ -135,6 +136,7 @@ pub(crate) struct Flows {
     config: UdpConfig,
     table: Mutex<Table>,
     budget: QueueBudget,
+    tunnelled: TunnelledAddresses,
     /// By address family, each opened at its first use.
     passing: [OnceLock<Sender>; 2],
     delivering: [OnceLock<Sender>; 2],
@@ -147,6 +149,7 @@ impl Flows {
             config,
             table: Mutex::default(),
             budget: QueueBudget::default(),
+            tunnelled: TunnelledAddresses::new(config),
             passing: Default::default(),
             delivering: Default::default(),
         }
@@ -293,6 +296,10 @@ impl Deref for Entry {
 impl Entry {
     pub(super) fn flow(&self) -> Arc<Flow> {
         Arc::clone(&self.flow)
+    }
+
+    pub(super) fn tunnelled(&self) -> &TunnelledAddresses {
+        &self.flows.tunnelled
     }
 
     /// The client's address as the server is to see it. If one socket reaches the same endpoint by two addresses, such as those of two

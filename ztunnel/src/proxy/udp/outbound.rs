@@ -23,6 +23,7 @@ use crate::proxy::connections::{
 use crate::proxy::context::PodContext;
 use crate::proxy::network_policies::{CheckedFlow, denied};
 use crate::proxy::outbound::{PodDialer, labels};
+use crate::route::RouteError;
 use crate::route::required_keys::RequiredKeys;
 use crate::route::udp::{UdpInput, UdpRoute};
 use crate::telemetry::{
@@ -47,9 +48,11 @@ pub(super) async fn serve(pod: Arc<PodContext>, entry: Entry, origin: Origin, fi
         return entry.block().await;
     }
 
+    flow.record_tunnel();
     let (record, tracked) = flow.open();
     let result = flow.run(first, &record, tracked).await;
     let has_failed = result.is_err();
+    flow.record_tunnel();
     record.close(result);
     if has_failed {
         entry.block().await;
@@ -75,6 +78,15 @@ impl<'a> OutboundFlow<'a> {
         }
 
         let route = input(&source, entry).route(&shared.mesh.read())?;
+        let is_unknown = route.service.is_none() && route.workload.is_none();
+        if is_unknown && entry.tunnelled().is_recent(remote.ip()) {
+            let cause = "it took tunnels until recently, so it gets no plaintext".to_owned();
+            return Err(RouteError::UnknownOwner {
+                endpoint: remote,
+                cause,
+            }
+            .into());
+        }
         *entry.endpoint.lock() = route.endpoint;
         Ok(Self {
             pod,
@@ -82,6 +94,12 @@ impl<'a> OutboundFlow<'a> {
             source,
             route,
         })
+    }
+
+    fn record_tunnel(&self) {
+        if self.route.endpoint.is_some() {
+            self.entry.tunnelled().record(self.entry.ends.remote.ip());
+        }
     }
 
     fn open(&self) -> (ConnectionRecord, TrackedConnection) {

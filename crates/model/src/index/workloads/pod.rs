@@ -192,6 +192,7 @@ impl Derivation for PodResource {
         // Other clusters do not get these.
         message.network_policy = attributes.into_message(admission);
         message.udp_tunnel = pod.captures_udp;
+        message.draining = pod.is_draining;
         derived.resources = vec![Resource::workload(message)];
         derived.stored = stored;
         if admission == Admission::Refused {

@@ -26,6 +26,7 @@ use crate::input::kubernetes::service::{Service, TargetPort};
 use crate::input::route::{Host, ParentKey};
 use crate::input::waypoint::binding::DestinationKind;
 use crate::input::waypoint::status::waypoint_bound;
+use crate::mesh::octets;
 use crate::object::{Labels, NamespacedName, Problem};
 use crate::output::xds::{service, workload};
 use crate::wellknown;
@@ -194,6 +195,15 @@ impl Derivation for ServiceResources {
             &mut message,
             remote_identities(state, &name.namespace, &model.selector),
         );
+        if state.settings.startup.installation.enforces_network_policy
+            || !model.udp_ports.is_empty()
+        {
+            message.balancer_addresses = model
+                .balancer_addresses
+                .iter()
+                .map(|ip| octets(*ip).to_vec())
+                .collect();
+        }
         let split_horizon = add_remote_members(state, name, model, &mut message);
 
         let parent = ParentKey::Service(name.clone());

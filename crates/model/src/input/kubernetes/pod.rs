@@ -33,6 +33,8 @@ pub struct Pod {
     pub phase: PodPhase,
     /// Whether it is ready.
     pub health: Health,
+    /// Whether it is being deleted, and would otherwise be ready.
+    pub(crate) is_draining: bool,
     /// Whether it uses the host network.
     pub network: PodNetwork,
     /// Whether and where HBONE is terminated.
@@ -204,6 +206,7 @@ pub(crate) fn parse(pod: &core::Pod) -> Parsed<Pod> {
         bypass: Bypass::parse(meta),
         ports: spec.map(declared_ports).unwrap_or_default().into(),
         other_ports: spec.map(other_ports).unwrap_or_default(),
+        is_draining: ready && meta.deletion_timestamp.is_some(),
         captures_udp: tunnel != Tunnel::None
             && annotation(meta, wellknown::UDP_REDIRECTION) == Some("enabled"),
         workload_name: workload_name(pod, &labels).into(),

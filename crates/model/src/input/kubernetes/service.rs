@@ -24,6 +24,8 @@ pub(crate) struct Service {
     pub selector: Labels,
     /// Its VIPs. Empty for a headless service.
     pub vips: Vec<IpAddr>,
+    /// The addresses of its load balancer that nodes translate themselves.
+    pub balancer_addresses: Vec<IpAddr>,
     /// A manifest that has no address yet is not headless.
     pub is_headless: bool,
     /// Its ports, in order.
@@ -156,6 +158,18 @@ pub(crate) enum Membership {
     All,
 }
 
+fn balancer_addresses(service: &core::Service) -> Vec<IpAddr> {
+    let balancer = service
+        .status
+        .iter()
+        .flat_map(|status| &status.load_balancer);
+    let entries = balancer.flat_map(|balancer| balancer.ingress.iter().flatten());
+    let translated = entries.filter(|entry| entry.ip_mode.as_deref() != Some("Proxy"));
+    translated
+        .filter_map(|entry| entry.ip.as_ref()?.parse().ok())
+        .collect()
+}
+
 /// Parses a Service. Returns `None` for an ExternalName service, which is only a DNS alias.
 pub(crate) fn parse(service: &core::Service) -> Option<Parsed<Service>> {
     let spec = service.spec.clone().unwrap_or_default();
@@ -171,6 +185,7 @@ pub(crate) fn parse(service: &core::Service) -> Option<Parsed<Service>> {
         created: created(&service.metadata),
         selector: spec.selector.clone().unwrap_or_default(),
         vips,
+        balancer_addresses: balancer_addresses(service),
         is_headless: spec.cluster_ip.as_deref() == Some("None"),
         udp_ports: ports
             .iter()

@@ -1,0 +1,71 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The addresses to which a pod has tunnelled UDP. A client keeps sending after such a pod or Service is deleted, and its datagrams
+//! would then leave in plaintext, as for any unknown address.
+
+use std::net::IpAddr;
+
+use foldhash::HashMap;
+use parking_lot::Mutex;
+use tokio::time::Instant;
+
+use crate::config::UdpConfig;
+
+pub(super) struct TunnelledAddresses {
+    config: UdpConfig,
+    last_used: Mutex<HashMap<IpAddr, Instant>>,
+}
+
+impl TunnelledAddresses {
+    pub(super) fn new(config: UdpConfig) -> Self {
+        Self {
+            config,
+            last_used: Mutex::default(),
+        }
+    }
+
+    /// At the limit of flows, forgets the address that was used longest ago.
+    pub(super) fn record(&self, ip: IpAddr) {
+        let mut last_used = self.last_used.lock();
+        last_used.insert(ip, Instant::now());
+        if last_used.len() > self.config.max_flows
+            && let Some((&oldest, _)) = last_used.iter().min_by_key(|(_, used)| **used)
+        {
+            last_used.remove(&oldest);
+        }
+    }
+
+    /// Whether the address was used within the idle timeout. This counts as a use.
+    pub(super) fn is_recent(&self, ip: IpAddr) -> bool {
+        let mut last_used = self.last_used.lock();
+        let used = last_used
+            .get_mut(&ip)
+            .filter(|used| used.elapsed() < self.config.idle_timeout);
+        used.map(|used| *used = Instant::now()).is_some()
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Duration;
+
+    use super::*;
+
+    #[tokio::test(start_paused = true)]
+    async fn an_address_is_kept_while_it_is_used_and_there_is_room() {
+        let addresses = TunnelledAddresses::new(UdpConfig {
+            max_flows: 2,
+            idle_timeout: Duration::from_secs(10),
+        });
+        let ips = [1, 2, 3].map(|host| IpAddr::from([10, 0, 0, host]));
+        for ip in ips {
+            addresses.record(ip);
+            tokio::time::advance(Duration::from_secs(1)).await;
+        }
+        assert_eq!(ips.map(|ip| addresses.is_recent(ip)), [false, true, true]);
+
+        tokio::time::advance(Duration::from_secs(9)).await;
+        assert!(addresses.is_recent(ips[1]));
+        tokio::time::advance(Duration::from_secs(9)).await;
+        assert_eq!(ips.map(|ip| addresses.is_recent(ip)), [false, true, false]);
+    }
+}

@@ -1,0 +1,61 @@
+// SPDX-License-Identifier: Apache-2.0
+
+use super::*;
+use crate::route::udp::UdpInput;
+
+fn server(name: &str, address: &str) -> Workload {
+    Workload {
+        udp_tunnel: true,
+        ..endpoint_of(pod(name, &[address]), SERVICE, &[(53, 5353)])
+    }
+}
+
+/// Where a flow is tunnelled to, if it had this endpoint so far.
+fn endpoint(mesh: &Mesh, destination: &str, so_far: Option<&str>) -> Option<String> {
+    let input = UdpInput {
+        source: &client(),
+        client: "10.0.0.1:4000".parse().unwrap(),
+        destination: destination.parse().unwrap(),
+        endpoint: so_far.map(|address| address.parse().unwrap()),
+    };
+    let route = input.route(&mesh.0).unwrap();
+    route.endpoint.map(|address| address.to_string())
+}
+
+#[test]
+fn a_load_balancers_address_is_tunnelled_on_the_services_ports() {
+    let mut service = service(SERVICE, "10.96.0.1", &[(53, 5353)]);
+    service.balancer_addresses = [ip("192.0.2.1")].into();
+    let mesh = Mesh::new([server("a", "10.0.0.2")]).with(service);
+
+    assert_eq!(
+        endpoint(&mesh, "192.0.2.1:53", None).unwrap(),
+        "10.0.0.2:5353"
+    );
+    assert_eq!(endpoint(&mesh, "192.0.2.1:54", None), None);
+}
+
+#[test]
+fn a_draining_endpoint_keeps_its_flows_but_gets_no_new_ones() {
+    for (draining, expected) in [(true, "10.0.0.2:5353"), (false, "10.0.0.3:5353")] {
+        let leaving = Workload {
+            status: HealthStatus::Unhealthy,
+            draining,
+            ..server("a", "10.0.0.2")
+        };
+        let mesh = Mesh::new([leaving, server("b", "10.0.0.3")]).with(service(
+            SERVICE,
+            "10.96.0.1",
+            &[(53, 5353)],
+        ));
+
+        assert_eq!(
+            endpoint(&mesh, "10.96.0.1:53", Some("10.0.0.2:5353")).unwrap(),
+            expected
+        );
+        assert_eq!(
+            endpoint(&mesh, "10.96.0.1:53", None).unwrap(),
+            "10.0.0.3:5353"
+        );
+    }
+}
