@@ -33,7 +33,7 @@ use crate::rules::program;
 pub enum Arguments {
     /// Installs or updates the rules in this network namespace; open connections are not affected
     Apply(Options),
-    /// Updates only the rules for bridges, as is needed after br_netfilter is loaded or a network is created
+    /// Updates only what depends on bridges and interfaces, as is needed after br_netfilter is loaded or an interface comes up
     Bridges,
     /// Prints the rules that `apply` would install, except those for bridges
     Print(Options),
@@ -190,6 +190,14 @@ fn apply(netns: &Netns, options: &Options) -> anyhow::Result<String> {
             None | Some("") => report.push(format!(
                 "warning: {cause}, so mesh workloads reach every port; {remedy}"
             )),
+            // That ztunnel has started without the list, and would let tunnels reach every port.
+            Some(_) if program::drops_tunnels_to_ztunnel(netns)? => {
+                plan.tunnels = Tunnels::Dropped;
+                report.push(
+                    "warning: port 15008 stays closed until ztunnel is restarted with TUNNEL_PORTS"
+                        .to_owned(),
+                );
+            }
             Some(_) => {}
         }
     }

@@ -4,7 +4,9 @@
 
 use std::io;
 
-use capture::contract::{DNS_PORT, INBOUND_PLAINTEXT_PORT, OUTBOUND_PORT, UDP_REPLY_PORT};
+use capture::contract::{
+    DNS_PORT, INBOUND_HBONE_PORT, INBOUND_PLAINTEXT_PORT, OUTBOUND_PORT, UDP_REPLY_PORT,
+};
 
 /// From linux/tcp_states.h. An unconnected UDP socket is in the state CLOSE.
 const CLOSE: &str = "07";
@@ -14,6 +16,10 @@ const LISTEN: &str = "0A";
 pub(crate) fn has_dns() -> io::Result<bool> {
     Ok(has_socket(&sockets("udp")?, DNS_PORT, CLOSE)
         && has_socket(&sockets("tcp")?, DNS_PORT, LISTEN))
+}
+
+pub(crate) fn has_hbone() -> io::Result<bool> {
+    Ok(has_socket(&sockets("tcp")?, INBOUND_HBONE_PORT, LISTEN))
 }
 
 /// Whether all ports for captured UDP have a socket.

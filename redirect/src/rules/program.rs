@@ -152,15 +152,26 @@ pub fn apply_machine(netns: &Netns, plan: &PodPlan) -> Result<(), ProgramError> 
     })
 }
 
-/// Creates a machine's table for bridges again, so that its hooks are newer than those of `br_netfilter`.
-/// Returns whether the machine is captured; if not, nothing is changed.
+/// Creates a machine's table for bridges again, so that its hooks are newer than those of `br_netfilter`, and adds the routes of new
+/// interfaces. Returns whether the machine is captured; if not, nothing is changed.
 pub fn apply_bridges(netns: &Netns, table: Table) -> Result<bool, ProgramError> {
     in_netns(netns, move || {
         let is_captured = !nftables::existing(&[NAT_TABLE])?.is_empty();
         if is_captured {
             nftables::recreate(&table)?;
+            routes::apply_if_selected(&FAMILIES.map(plan::machine_routing))?;
         }
         Ok(is_captured)
+    })
+}
+
+/// Whether a machine's rules drop tunnels to a ztunnel that is running.
+pub fn drops_tunnels_to_ztunnel(netns: &Netns) -> Result<bool, ProgramError> {
+    in_netns(netns, || {
+        Ok(
+            nftables::is_empty_chain(MANGLE_TABLE, plan::TUNNELS_DROPPED)?
+                && listeners::has_hbone()?,
+        )
     })
 }
 

@@ -57,6 +57,21 @@ pub fn remove(routing: &[Routing]) -> Result<(), RouteError> {
     })
 }
 
+/// Like [`apply`], but only where the rule exists, so it only adds routes.
+pub fn apply_if_selected(routing: &[Routing]) -> Result<(), RouteError> {
+    with_rtnetlink(async |handle| {
+        for routing in routing {
+            match find_rules(&handle, *routing).await {
+                Ok(rules) if rules.is_empty() => {}
+                Ok(_) => _ = apply_family(&handle, *routing).await?,
+                Err(error) if error.is_absent_family() => {}
+                Err(error) => return Err(error),
+            }
+        }
+        Ok(())
+    })
+}
+
 /// Like [`remove`], but only where the rule exists. Without it, the same route in that table is another program's.
 pub fn remove_if_selected(routing: &[Routing]) -> Result<(), RouteError> {
     with_rtnetlink(async |handle| {

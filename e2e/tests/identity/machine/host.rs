@@ -55,6 +55,13 @@ fn keeps_its_firewall(machine: &mut Machine) -> Result<()> {
     ensure!(log()?.contains("so that port is closed"), "{}", log()?);
     ensure!(shell("nft list ruleset")?.contains("tcp dport 15008 fib daddr type local counter"));
 
+    let apply = machine.unit("ExecStartPre")?;
+    let report = shell(&format!(
+        "TUNNEL_PORTS={ECHO} {}",
+        apply.trim_start_matches('+')
+    ))?;
+    ensure!(report.contains("stays closed until ztunnel"), "{report}");
+
     machine.start(&format!("TUNNEL_PORTS={ECHO}"))?;
     wait_until_ready()?;
     eventually("the tunnel", HANG_TIMEOUT, || {
