@@ -278,7 +278,7 @@ fn service(entry: ServiceEntry, location: &EntryLocation) -> Result<Service, Loc
         exposed: false,
         cluster_waypoints: None,
         member_of: None,
-        balancer_addresses: Box::default(),
+        balancer: None,
         load_balancer: entry.load_balancer,
         ip_families: entry.ip_families,
         canonical: entry.canonical,

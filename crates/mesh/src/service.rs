@@ -7,6 +7,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use network_policy::Protocol;
 use rand::{Rng, RngExt};
 use serde::{Deserialize, Serialize};
 use spiffe::SpiffeId;
@@ -41,8 +42,7 @@ pub struct Service {
     pub cluster_waypoints: Option<Box<ClusterWaypoints>>,
     /// The host of a headless Service, if this stands for one of its endpoints on another network.
     pub member_of: Option<Box<str>>,
-    /// Those of its load balancer, which nodes translate like a cluster IP.
-    pub balancer_addresses: Box<[IpAddr]>,
+    pub balancer: Option<Box<Balancer>>,
     /// How an endpoint is chosen.
     pub load_balancer: LoadBalancer,
     /// The IP families that its endpoints may use.
@@ -64,7 +64,31 @@ pub struct ServiceEntryInfo {
     pub export_to: Vec<String>,
 }
 
+/// A cloud's or the cluster's load balancer, whose addresses nodes translate like a cluster IP.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct Balancer {
+    pub addresses: Vec<IpAddr>,
+    pub tcp_ports: Vec<u32>,
+    pub udp_ports: Vec<u32>,
+}
+
+impl Balancer {
+    pub fn has_port(&self, protocol: Protocol, port: u16) -> bool {
+        match protocol {
+            Protocol::Tcp => self.tcp_ports.contains(&port.into()),
+            Protocol::Udp => self.udp_ports.contains(&port.into()),
+            Protocol::Sctp => false,
+        }
+    }
+}
+
 impl Service {
+    pub fn balancer_addresses(&self) -> &[IpAddr] {
+        self.balancer
+            .as_ref()
+            .map_or(&[], |balancer| &balancer.addresses)
+    }
+
     /// Creates a service with defaults in all other fields.
     pub fn new(namespace: impl Into<Arc<str>>, hostname: impl Into<Arc<str>>) -> Self {
         Self {
@@ -81,7 +105,7 @@ impl Service {
             exposed: false,
             cluster_waypoints: None,
             member_of: None,
-            balancer_addresses: Box::default(),
+            balancer: None,
             load_balancer: LoadBalancer::default(),
             ip_families: IpFamilies::Automatic,
             canonical: false,

@@ -260,9 +260,10 @@ impl Store {
     pub fn service_by_balancer(
         &self,
         network: &str,
+        protocol: network_policy::Protocol,
         address: std::net::SocketAddr,
     ) -> Option<&Arc<Service>> {
-        let service = self.services.by_balancer(address)?;
+        let service = self.services.by_balancer(protocol, address)?;
         self.kubernetes_owner(network, address.ip())
             .is_none()
             .then_some(service)

@@ -36,6 +36,9 @@ pub fn endpoints<'s>(
 ) -> Vec<UdpEndpoint<'s>> {
     let balancer = &service.load_balancer;
     let scopes = &balancer.routing_preferences;
+    // `internalTrafficPolicy` applies only to the cluster IPs.
+    let is_strict =
+        balancer.mode == Mode::Strict && !service.balancer_addresses().contains(&dialled.ip());
     let local = store.endpoints(service).iter().filter(|listed| {
         listed.network == source.network && listed.cluster_id == source.cluster_id
     });
@@ -53,8 +56,7 @@ pub fn endpoints<'s>(
                 .unwrap_or(listed),
             address: SocketAddr::new(ip, target_port(service, listed, dialled.port())?),
             is_eligible: is_ready
-                && (balancer.mode != Mode::Strict
-                    || locality_rank(scopes, source, listed) == scopes.len()),
+                && (!is_strict || locality_rank(scopes, source, listed) == scopes.len()),
         })
     });
     found.collect()

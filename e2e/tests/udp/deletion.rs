@@ -8,7 +8,7 @@ use super::{CLIENT, lab, send, start_member};
 #[test]
 fn the_address_of_a_deleted_pod_gets_no_plaintext() {
     let target = start_member("leaving", Node::B);
-    assert!(send(CLIENT, target, &[]).is_done());
+    let held = lab().hold_flow(CLIENT, target).unwrap();
     lab().delete("pod", "voice/leaving").unwrap();
     lab()
         .wait_for_no_workload(Node::A, "voice/leaving")
@@ -20,6 +20,7 @@ fn the_address_of_a_deleted_pod_gets_no_plaintext() {
 
     let mut flows = traffic.between(client, target.ip());
     assert!(flows.all(|flow| flow.is_tunnel()), "{traffic:?}");
+    drop(held);
     let is_refusal = |error: String| error.contains("so it gets no plaintext");
     lab()
         .wait_for_access_log(Node::A, "the refusal", |entry| {

@@ -181,7 +181,7 @@ fn workload_service() {
             service_entry: None,
             exposed: true,
             cluster_waypoints: None,
-            balancer_addresses: Vec::new(),
+            balancer: None,
             member_of: String::new(),
             name: text("n"),
             namespace: text("s"),

@@ -63,8 +63,10 @@ impl Egress<'_> {
     }
 
     /// The node translates a load balancer's address. One allowed pod is enough here, and the CNI sees which it is.
-    fn behind_balancer(&self, address: SocketAddr) -> Option<SocketAddr> {
-        let service = self.store.service_by_balancer(self.network, address)?;
+    pub(crate) fn behind_balancer(&self, address: SocketAddr) -> Option<SocketAddr> {
+        let service = self
+            .store
+            .service_by_balancer(self.network, Protocol::Tcp, address)?;
         self.pods_of(service)
             .find(|pod| check(self.store, &self.to(*pod), &[Direction::Egress]).is_ok())
     }

@@ -40,7 +40,7 @@ impl UdpInput<'_> {
             ..
         } = *self;
         let addressed = store
-            .service_by_balancer(&source.network, destination)
+            .service_by_balancer(&source.network, Protocol::Udp, destination)
             .or_else(|| {
                 store.service_by_vip(&source.network, destination.ip(), Some(&source.namespace))
             });

@@ -43,11 +43,7 @@ fn convert(wire: wire::Service) -> Result<Service, FieldError> {
         cluster_waypoints: wire
             .cluster_waypoints
             .map(|wire| Box::new(cluster_waypoints(*wire))),
-        balancer_addresses: wire
-            .balancer_addresses
-            .iter()
-            .map(|bytes| ip("balancer_addresses", bytes))
-            .collect::<Result<_, _>>()?,
+        balancer: wire.balancer.map(balancer).transpose()?.map(Box::new),
         member_of: Some(wire.member_of)
             .filter(|host| !host.is_empty())
             .map(Into::into),
@@ -83,6 +79,18 @@ fn convert(wire: wire::Service) -> Result<Service, FieldError> {
         name: wire.name.into(),
         namespace: wire.namespace.into(),
         hostname: wire.hostname.into(),
+    })
+}
+
+fn balancer(wire: wire::service::Balancer) -> Result<crate::service::Balancer, FieldError> {
+    let addresses = wire
+        .addresses
+        .iter()
+        .map(|bytes| ip("balancer.addresses", bytes));
+    Ok(crate::service::Balancer {
+        addresses: addresses.collect::<Result<_, _>>()?,
+        tcp_ports: wire.tcp_ports,
+        udp_ports: wire.udp_ports,
     })
 }
 

@@ -12,6 +12,7 @@ use std::sync::Arc;
 
 use foldhash::HashMap;
 use ipnet::IpNet;
+use network_policy::Protocol;
 
 use super::sorted;
 use crate::address::NamespacedHostname;
@@ -51,7 +52,7 @@ impl ServiceIndex {
         self.remove(&service.namespace, &service.hostname);
         let host = self.host_or_insert(&service.namespace, &service.hostname);
         host.service = Some(service.clone());
-        for address in &service.balancer_addresses {
+        for address in service.balancer_addresses() {
             insert_service(self.balancers.entry(*address).or_default(), service);
         }
         for vip in &service.vips {
@@ -69,7 +70,7 @@ impl ServiceIndex {
     pub(super) fn remove(&mut self, namespace: &str, hostname: &str) -> Option<Arc<Service>> {
         let service = self.host_mut(namespace, hostname)?.service.take()?;
         self.drop_unused(namespace, hostname);
-        for address in &service.balancer_addresses {
+        for address in service.balancer_addresses() {
             remove_service(&mut self.balancers, *address, &service);
         }
         for vip in &service.vips {
@@ -144,10 +145,19 @@ impl ServiceIndex {
             .or_else(|| preferred(candidates.iter(), client_namespace))
     }
 
-    /// Services may share a load balancer's address, on different ports.
-    pub(super) fn by_balancer(&self, address: SocketAddr) -> Option<&Arc<Service>> {
+    /// Services may share a load balancer's address, on different ports or protocols.
+    pub(super) fn by_balancer(
+        &self,
+        protocol: Protocol,
+        address: SocketAddr,
+    ) -> Option<&Arc<Service>> {
         let mut services = self.balancers.get(&address.ip())?.iter();
-        services.find(|service| service.ports.target(address.port()).is_some())
+        services.find(|service| {
+            service
+                .balancer
+                .iter()
+                .any(|balancer| balancer.has_port(protocol, address.port()))
+        })
     }
 
     /// The service whose CIDR contains the address. Prefers the client's namespace, then the longest prefix.

@@ -192,7 +192,11 @@ impl PathTracer<'_> {
         }
         match route {
             Route::Passthrough { destination } => {
-                hops.push(self.with_network_policies(external_hop(destination), destination))
+                let judged = self
+                    .egress()
+                    .behind_balancer(destination)
+                    .unwrap_or(destination);
+                hops.push(self.with_network_policies(external_hop(destination), judged))
             }
             // A destination outside the mesh enforces no policy.
             Route::Direct {

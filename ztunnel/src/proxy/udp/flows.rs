@@ -136,7 +136,7 @@ pub(crate) struct Flows {
     config: UdpConfig,
     table: Mutex<Table>,
     budget: QueueBudget,
-    tunnelled: TunnelledAddresses,
+    pub(super) tunnelled: TunnelledAddresses,
     /// By address family, each opened at its first use.
     passing: [OnceLock<Sender>; 2],
     delivering: [OnceLock<Sender>; 2],

@@ -38,6 +38,9 @@ const MAX_LIST_BYTES: u64 = 32 << 20;
 struct FlowList {
     #[prost(message, repeated, tag = 1)]
     flows: Vec<FlowState>,
+    /// The addresses that must get no plaintext if they are deleted.
+    #[prost(string, repeated, tag = 2)]
+    tunnelled: Vec<String>,
 }
 
 #[derive(Message)]
@@ -73,6 +76,11 @@ pub(super) async fn run(
         }
     }
 
+    let tunnelled = &dispatcher.flows.tunnelled;
+    for ip in list.tunnelled.iter().filter_map(|text| text.parse().ok()) {
+        tunnelled.record(ip);
+    }
+
     loop {
         list.flows
             .iter()
@@ -87,6 +95,7 @@ pub(super) async fn run(
             .iter()
             .filter_map(|flow| export(flow))
             .collect();
+        list.tunnelled = tunnelled.recent().iter().map(ToString::to_string).collect();
 
         // An error means the same as the end of the channel.
         if successor.write_all(&list.encode_to_vec()).await.is_ok()
@@ -155,6 +164,7 @@ fn reopen(Dispatcher { pod, flows, .. }: &Dispatcher, state: &FlowState) -> Opti
         Some(endpoint) => {
             let entry = flows.insert(ends, Kind::Outbound);
             *entry.endpoint.lock() = endpoint.parse().ok();
+            flows.tunnelled.record(ends.remote.ip());
             pod.spawn(outbound::serve(
                 Arc::clone(pod),
                 entry,

@@ -10,6 +10,7 @@ use hbone::PoolKey;
 use hbone::datagrams::{self, FlowError};
 use hbone::wire::{ConnectRequest, Forwarded, Payload};
 use mesh::balance::server_identities;
+use mesh::workload::HealthStatus;
 use mesh::{Store, Workload};
 use network_policy::Protocol;
 use proxy_core::telemetry::baggage;
@@ -78,8 +79,12 @@ impl<'a> OutboundFlow<'a> {
         }
 
         let route = input(&source, entry).route(&shared.mesh.read())?;
-        let is_unknown = route.service.is_none() && route.workload.is_none();
-        if is_unknown && entry.tunnelled().is_recent(remote.ip()) {
+        // A terminating pod stops taking tunnels before its address is withdrawn.
+        let is_serving = |workload: &Arc<Workload>| workload.status == HealthStatus::Healthy;
+        let is_gone = route.endpoint.is_none()
+            && route.service.is_none()
+            && !route.workload.as_ref().is_some_and(is_serving);
+        if is_gone && entry.tunnelled().is_recent(remote.ip()) {
             let cause = "it took tunnels until recently, so it gets no plaintext".to_owned();
             return Err(RouteError::UnknownOwner {
                 endpoint: remote,

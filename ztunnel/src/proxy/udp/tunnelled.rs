@@ -34,6 +34,14 @@ impl TunnelledAddresses {
         }
     }
 
+    pub(super) fn recent(&self) -> Vec<IpAddr> {
+        let last_used = self.last_used.lock();
+        let recent = last_used
+            .iter()
+            .filter(|(_, used)| used.elapsed() < self.config.idle_timeout);
+        recent.map(|(ip, _)| *ip).collect()
+    }
+
     /// Whether the address was used within the idle timeout. This counts as a use.
     pub(super) fn is_recent(&self, ip: IpAddr) -> bool {
         let mut last_used = self.last_used.lock();

@@ -23,9 +23,13 @@ fn endpoint(mesh: &Mesh, destination: &str, so_far: Option<&str>) -> Option<Stri
 }
 
 #[test]
-fn a_load_balancers_address_is_tunnelled_on_the_services_ports() {
-    let mut service = service(SERVICE, "10.96.0.1", &[(53, 5353)]);
-    service.balancer_addresses = [ip("192.0.2.1")].into();
+fn a_load_balancers_address_is_tunnelled_on_the_services_udp_ports() {
+    let mut service = service(SERVICE, "10.96.0.1", &[(53, 5353), (54, 5454)]);
+    service.balancer = Some(Box::new(mesh::service::Balancer {
+        addresses: vec![ip("192.0.2.1")],
+        tcp_ports: vec![54],
+        udp_ports: vec![53],
+    }));
     let mesh = Mesh::new([server("a", "10.0.0.2")]).with(service);
 
     assert_eq!(

@@ -171,6 +171,26 @@ impl Component for Services {
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct ServiceResources(NamespacedName);
 
+/// Proxies need it only for UDP and for NetworkPolicy.
+fn balancer(state: &State, service: &Service) -> Option<proto::workload::service::Balancer> {
+    let is_needed = state.settings.startup.installation.enforces_network_policy
+        || !service.udp_ports.is_empty();
+    let addresses = &service.balancer_addresses;
+    let tcp = service
+        .ports
+        .iter()
+        .filter(|port| port.waypoint_protocol.is_some());
+    (is_needed && !addresses.is_empty()).then(|| proto::workload::service::Balancer {
+        addresses: addresses.iter().map(|ip| octets(*ip).to_vec()).collect(),
+        tcp_ports: tcp.map(|port| port.port.into()).collect(),
+        udp_ports: service
+            .udp_ports
+            .iter()
+            .map(|port| port.port.into())
+            .collect(),
+    })
+}
+
 impl Derivation for ServiceResources {
     type Stored = ();
 
@@ -195,15 +215,7 @@ impl Derivation for ServiceResources {
             &mut message,
             remote_identities(state, &name.namespace, &model.selector),
         );
-        if state.settings.startup.installation.enforces_network_policy
-            || !model.udp_ports.is_empty()
-        {
-            message.balancer_addresses = model
-                .balancer_addresses
-                .iter()
-                .map(|ip| octets(*ip).to_vec())
-                .collect();
-        }
+        message.balancer = balancer(state, model);
         let split_horizon = add_remote_members(state, name, model, &mut message);
 
         let parent = ParentKey::Service(name.clone());

@@ -159,6 +159,17 @@ pub(crate) enum Membership {
 }
 
 fn balancer_addresses(service: &core::Service) -> Vec<IpAddr> {
+    const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
+
+    // Nodes filter the clients of such a load balancer, and a tunnel would pass that filter.
+    let ranges = service
+        .spec
+        .iter()
+        .flat_map(|spec| spec.load_balancer_source_ranges.iter().flatten());
+    if ranges.count() > 0 || annotation(&service.metadata, SOURCE_RANGES).is_some() {
+        return Vec::new();
+    }
+
     let balancer = service
         .status
         .iter()

@@ -49,16 +49,20 @@ impl PathTracer<'_> {
         hop
     }
 
-    /// What the source's ztunnel decides before it connects to a waypoint or a gateway.
-    pub(super) fn check_egress(&self, route: &Route) -> Result<(), String> {
-        let store = self.ctx.store;
-        let egress = Egress {
-            store,
+    pub(super) fn egress(&self) -> Egress<'_> {
+        Egress {
+            store: self.ctx.store,
             network: self.ctx.network,
             source: self.source.policy_endpoint(self.source_ip()),
             original: self.destination,
-        };
-        match egress
+        }
+    }
+
+    /// What the source's ztunnel decides before it connects to a waypoint or a gateway.
+    pub(super) fn check_egress(&self, route: &Route) -> Result<(), String> {
+        let store = self.ctx.store;
+        match self
+            .egress()
             .flow(route)
             .map(|flow| store.network_policies().evaluate(&flow, Direction::Egress))
         {
