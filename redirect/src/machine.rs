@@ -184,19 +184,15 @@ fn apply(netns: &Netns, options: &Options) -> anyhow::Result<String> {
             Some("auto") => {
                 plan.tunnels = Tunnels::Dropped;
                 report.push(format!(
-                    "warning: {cause}, so that port is closed; {remedy}"
+                    "warning: {cause}, so that port is closed to new tunnels; {remedy}"
                 ));
             }
             None | Some("") => report.push(format!(
                 "warning: {cause}, so mesh workloads reach every port; {remedy}"
             )),
-            // That ztunnel has started without the list, and would let tunnels reach every port.
-            Some(_) if program::drops_tunnels_to_ztunnel(netns)? => {
+            Some(ports) if ports != "*" && program::has_unrestricted_ztunnel(netns)? => {
                 plan.tunnels = Tunnels::Dropped;
-                report.push(
-                    "warning: port 15008 stays closed until ztunnel is restarted with TUNNEL_PORTS"
-                        .to_owned(),
-                );
+                report.push("warning: port 15008 stays closed until ztunnel is restarted with TUNNEL_PORTS, and `apply` runs again, as its unit does".to_owned());
             }
             Some(_) => {}
         }

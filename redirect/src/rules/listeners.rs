@@ -22,6 +22,12 @@ pub(crate) fn has_hbone() -> io::Result<bool> {
     Ok(has_socket(&sockets("tcp")?, INBOUND_HBONE_PORT, LISTEN))
 }
 
+/// A ztunnel that enforces `TUNNEL_PORTS` holds this abstract socket.
+pub(crate) fn has_tunnel_ports() -> io::Result<bool> {
+    let table = std::fs::read("/proc/thread-self/net/unix")?;
+    Ok(String::from_utf8_lossy(&table).contains(" @culvert-tunnel-ports\n"))
+}
+
 /// Whether all ports for captured UDP have a socket.
 pub(crate) fn has_udp() -> io::Result<bool> {
     let table = sockets("udp")?;

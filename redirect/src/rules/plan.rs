@@ -31,8 +31,7 @@ use capture::contract::{
 pub(crate) use self::host::tag_plan;
 pub use self::host::{HostOptions, TAG_TABLE, host_plan, probe_set};
 pub use self::machine::{
-    Exclusions, MachineOptions, TUNNELS_DROPPED, Tunnels, bridges_table, machine_plan,
-    machine_routing,
+    Exclusions, MachineOptions, Tunnels, bridges_table, machine_plan, machine_routing,
 };
 pub use self::skipped::Skipped;
 use crate::rules::model::{

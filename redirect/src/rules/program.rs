@@ -165,13 +165,10 @@ pub fn apply_bridges(netns: &Netns, table: Table) -> Result<bool, ProgramError> 
     })
 }
 
-/// Whether a machine's rules drop tunnels to a ztunnel that is running.
-pub fn drops_tunnels_to_ztunnel(netns: &Netns) -> Result<bool, ProgramError> {
+/// Whether a machine's ztunnel is running, and has started without a list of ports.
+pub fn has_unrestricted_ztunnel(netns: &Netns) -> Result<bool, ProgramError> {
     in_netns(netns, || {
-        Ok(
-            nftables::is_empty_chain(MANGLE_TABLE, plan::TUNNELS_DROPPED)?
-                && listeners::has_hbone()?,
-        )
+        Ok(listeners::has_hbone()? && !listeners::has_tunnel_ports()?)
     })
 }
 

@@ -3,6 +3,8 @@
 
 use std::io;
 use std::net::{IpAddr, SocketAddr};
+use std::os::linux::net::SocketAddrExt as _;
+use std::os::unix::net::UnixDatagram;
 use std::sync::Arc;
 
 use anyhow::Context as _;
@@ -142,6 +144,15 @@ impl Dedicated {
             let _ = tokio::time::timeout(READINESS_INTERVAL, changes.changed()).await;
         }
     }
+}
+
+/// While this socket exists, `redirect machine apply` knows that ztunnel limits the ports of tunnels, and may open port 15008.
+pub(super) fn announce_tunnel_ports() -> Option<UnixDatagram> {
+    let address = std::os::unix::net::SocketAddr::from_abstract_name("culvert-tunnel-ports");
+    let socket = address.and_then(|address| UnixDatagram::bind_addr(&address));
+    socket
+        .inspect_err(|error| warn!(%error, "cannot announce TUNNEL_PORTS"))
+        .ok()
 }
 
 /// Connects, and resolves names, with the packet mark that the capture rules exempt. The system's resolver would be

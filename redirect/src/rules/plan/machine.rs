@@ -25,9 +25,6 @@ use crate::rules::model::{
 /// One before the priority of iptables, so that a container runtime's DNAT comes later.
 const NAT_PRIORITY: i32 = -101;
 
-/// An empty chain that shows that the rules drop tunnels.
-pub const TUNNELS_DROPPED: &str = "tunnels-dropped";
-
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct MachineOptions {
     pub families: Families,
@@ -187,15 +184,12 @@ fn mangle_table(options: &MachineOptions) -> Table {
         ));
     }
 
-    let mut chains = pod_chains(
+    let chains = pod_chains(
         [ChainKind::Filter, ChainKind::Route],
         -150,
         prerouting,
         output,
     );
-    if options.tunnels == Tunnels::Dropped {
-        chains.push(Chain::regular(TUNNELS_DROPPED, Vec::new()));
-    }
     Table {
         name: MANGLE_TABLE,
         sets: Vec::new(),
