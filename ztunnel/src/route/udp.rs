@@ -5,6 +5,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use mesh::service::Mode;
+use mesh::workload::{HealthStatus, TunnelProtocol};
 use mesh::{NoEndpoint, Service, Store, Workload, udp};
 use network_policy::{Direction, Flow, Protocol};
 use proxy_core::network_policies::check;
@@ -90,6 +91,33 @@ impl UdpInput<'_> {
             });
         }
         Ok(route)
+    }
+
+    /// Whether a route without a tunnel leads only to deleted pods. `was_tunnelled` says that an address belonged to one.
+    pub(crate) fn is_gone(
+        &self,
+        store: &Store,
+        route: &UdpRoute,
+        was_tunnelled: impl Fn(SocketAddr) -> bool,
+    ) -> bool {
+        // A terminating pod leaves the mesh before its address is withdrawn.
+        let has_left = |workload: &Workload| {
+            workload.status != HealthStatus::Healthy && workload.protocol == TunnelProtocol::None
+        };
+        let balanced = route
+            .service
+            .as_ref()
+            .filter(|service| service.load_balancer.mode != Mode::Passthrough);
+        let Some(service) = balanced else {
+            return route.workload.as_deref().is_none_or(has_left);
+        };
+
+        let endpoints = udp::endpoints(store, service, self.source, self.destination);
+        let mut eligible = endpoints.iter().filter(|endpoint| endpoint.is_eligible);
+        eligible.all(|endpoint| {
+            has_left(endpoint.workload)
+                || (endpoint.workload.is_declared() && was_tunnelled(endpoint.address))
+        })
     }
 
     /// The flow that the client's NetworkPolicies must allow. Where the node picks the endpoint, one allowed endpoint is enough

@@ -77,8 +77,8 @@ pub(super) async fn run(
     }
 
     let tunnelled = &dispatcher.flows.tunnelled;
-    for ip in list.tunnelled.iter().filter_map(|text| text.parse().ok()) {
-        tunnelled.record(ip);
+    for address in list.tunnelled.iter().filter_map(|text| text.parse().ok()) {
+        tunnelled.record(address);
     }
 
     loop {
@@ -164,7 +164,7 @@ fn reopen(Dispatcher { pod, flows, .. }: &Dispatcher, state: &FlowState) -> Opti
         Some(endpoint) => {
             let entry = flows.insert(ends, Kind::Outbound);
             *entry.endpoint.lock() = endpoint.parse().ok();
-            flows.tunnelled.record(ends.remote.ip());
+            flows.tunnelled.record(ends.remote);
             pod.spawn(outbound::serve(
                 Arc::clone(pod),
                 entry,

@@ -10,7 +10,6 @@ use hbone::PoolKey;
 use hbone::datagrams::{self, FlowError};
 use hbone::wire::{ConnectRequest, Forwarded, Payload};
 use mesh::balance::server_identities;
-use mesh::workload::HealthStatus;
 use mesh::{Store, Workload};
 use network_policy::Protocol;
 use proxy_core::telemetry::baggage;
@@ -78,13 +77,12 @@ impl<'a> OutboundFlow<'a> {
                 .await?;
         }
 
-        let route = input(&source, entry).route(&shared.mesh.read())?;
-        // A terminating pod stops taking tunnels before its address is withdrawn.
-        let is_serving = |workload: &Arc<Workload>| workload.status == HealthStatus::Healthy;
-        let is_gone = route.endpoint.is_none()
-            && route.service.is_none()
-            && !route.workload.as_ref().is_some_and(is_serving);
-        if is_gone && entry.tunnelled().is_recent(remote.ip()) {
+        let store = shared.mesh.read();
+        let input = input(&source, entry);
+        let route = input.route(&store)?;
+        let is_recent = |address| entry.tunnelled().is_recent(address);
+        if route.endpoint.is_none() && is_recent(remote) && input.is_gone(&store, &route, is_recent)
+        {
             let cause = "it took tunnels until recently, so it gets no plaintext".to_owned();
             return Err(RouteError::UnknownOwner {
                 endpoint: remote,
@@ -92,6 +90,7 @@ impl<'a> OutboundFlow<'a> {
             }
             .into());
         }
+        drop(store);
         *entry.endpoint.lock() = route.endpoint;
         Ok(Self {
             pod,
@@ -102,8 +101,9 @@ impl<'a> OutboundFlow<'a> {
     }
 
     fn record_tunnel(&self) {
-        if self.route.endpoint.is_some() {
-            self.entry.tunnelled().record(self.entry.ends.remote.ip());
+        if let Some(endpoint) = self.route.endpoint {
+            self.entry.tunnelled().record(self.entry.ends.remote);
+            self.entry.tunnelled().record(endpoint);
         }
     }
 

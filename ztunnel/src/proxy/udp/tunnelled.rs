@@ -2,7 +2,7 @@
 //! The addresses to which a pod has tunnelled UDP. A client keeps sending after such a pod or Service is deleted, and its datagrams
 //! would then leave in plaintext, as for any unknown address.
 
-use std::net::IpAddr;
+use std::net::SocketAddr;
 
 use foldhash::HashMap;
 use parking_lot::Mutex;
@@ -12,7 +12,7 @@ use crate::config::UdpConfig;
 
 pub(super) struct TunnelledAddresses {
     config: UdpConfig,
-    last_used: Mutex<HashMap<IpAddr, Instant>>,
+    last_used: Mutex<HashMap<SocketAddr, Instant>>,
 }
 
 impl TunnelledAddresses {
@@ -23,30 +23,30 @@ impl TunnelledAddresses {
         }
     }
 
-    /// At the limit of flows, forgets the address that was used longest ago.
-    pub(super) fn record(&self, ip: IpAddr) {
+    /// A flow has two. At the limit, forgets the address that was used longest ago.
+    pub(super) fn record(&self, address: SocketAddr) {
         let mut last_used = self.last_used.lock();
-        last_used.insert(ip, Instant::now());
-        if last_used.len() > self.config.max_flows
+        last_used.insert(address, Instant::now());
+        if last_used.len() > 2 * self.config.max_flows
             && let Some((&oldest, _)) = last_used.iter().min_by_key(|(_, used)| **used)
         {
             last_used.remove(&oldest);
         }
     }
 
-    pub(super) fn recent(&self) -> Vec<IpAddr> {
+    pub(super) fn recent(&self) -> Vec<SocketAddr> {
         let last_used = self.last_used.lock();
         let recent = last_used
             .iter()
             .filter(|(_, used)| used.elapsed() < self.config.idle_timeout);
-        recent.map(|(ip, _)| *ip).collect()
+        recent.map(|(address, _)| *address).collect()
     }
 
     /// Whether the address was used within the idle timeout. This counts as a use.
-    pub(super) fn is_recent(&self, ip: IpAddr) -> bool {
+    pub(super) fn is_recent(&self, address: SocketAddr) -> bool {
         let mut last_used = self.last_used.lock();
         let used = last_used
-            .get_mut(&ip)
+            .get_mut(&address)
             .filter(|used| used.elapsed() < self.config.idle_timeout);
         used.map(|used| *used = Instant::now()).is_some()
     }
@@ -61,19 +61,25 @@ mod tests {
     #[tokio::test(start_paused = true)]
     async fn an_address_is_kept_while_it_is_used_and_there_is_room() {
         let addresses = TunnelledAddresses::new(UdpConfig {
-            max_flows: 2,
+            max_flows: 1,
             idle_timeout: Duration::from_secs(10),
         });
-        let ips = [1, 2, 3].map(|host| IpAddr::from([10, 0, 0, host]));
-        for ip in ips {
-            addresses.record(ip);
+        let targets = [1, 2, 3].map(|port| SocketAddr::from(([10, 0, 0, 1], port)));
+        for address in targets {
+            addresses.record(address);
             tokio::time::advance(Duration::from_secs(1)).await;
         }
-        assert_eq!(ips.map(|ip| addresses.is_recent(ip)), [false, true, true]);
+        assert_eq!(
+            targets.map(|address| addresses.is_recent(address)),
+            [false, true, true]
+        );
 
         tokio::time::advance(Duration::from_secs(9)).await;
-        assert!(addresses.is_recent(ips[1]));
+        assert!(addresses.is_recent(targets[1]));
         tokio::time::advance(Duration::from_secs(9)).await;
-        assert_eq!(ips.map(|ip| addresses.is_recent(ip)), [false, true, false]);
+        assert_eq!(
+            targets.map(|address| addresses.is_recent(address)),
+            [false, true, false]
+        );
     }
 }

@@ -63,3 +63,33 @@ fn a_draining_endpoint_keeps_its_flows_but_gets_no_new_ones() {
         );
     }
 }
+
+#[test]
+fn a_destination_is_gone_once_its_pod_has_left_the_mesh_and_is_not_ready() {
+    let opted_out = Workload {
+        udp_tunnel: false,
+        ..server("a", "10.0.0.2")
+    };
+    let unready = |pod| Workload {
+        status: HealthStatus::Unhealthy,
+        ..pod
+    };
+    for (pod, expected) in [
+        (opted_out.clone(), [false, false]),
+        (plain(opted_out.clone()), [false, false]),
+        (unready(opted_out.clone()), [false, true]),
+        (unready(plain(opted_out)), [true, true]),
+    ] {
+        let mesh = Mesh::new([pod]).with(service(SERVICE, "10.96.0.1", &[(53, 5353)]));
+        let is_gone = ["10.0.0.2:5353", "10.96.0.1:53"].map(|destination| {
+            let input = UdpInput {
+                source: &client(),
+                client: "10.0.0.1:4000".parse().unwrap(),
+                destination: destination.parse().unwrap(),
+                endpoint: None,
+            };
+            input.is_gone(&mesh.0, &input.route(&mesh.0).unwrap(), |_| true)
+        });
+        assert_eq!(is_gone, expected);
+    }
+}
