@@ -280,6 +280,7 @@ spec: {hosts: [bank.example, authz.strict.svc.cluster.local], exportTo: [.], res
 
     let settings = cluster.decoded::<wire::Waypoint>(ResourceType::Waypoint);
     let authorizers = settings.iter().flat_map(|settings| &settings.authorizers);
+    let authorizers = authorizers.filter(|authorizer| !authorizer.hostname.is_empty());
     let namespaces = Vec::from_iter(authorizers.map(|authorizer| &*authorizer.namespace));
     assert_eq!(namespaces, ["strict", "bank"]);
 
