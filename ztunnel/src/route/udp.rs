@@ -112,12 +112,16 @@ impl UdpInput<'_> {
             return route.workload.as_deref().is_none_or(has_left);
         };
 
-        let endpoints = udp::endpoints(store, service, self.source, self.destination);
-        let mut eligible = endpoints.iter().filter(|endpoint| endpoint.is_eligible);
-        eligible.all(|endpoint| {
-            has_left(endpoint.workload)
-                || (endpoint.workload.is_declared() && was_tunnelled(endpoint.address))
-        })
+        // An EndpointSlice may go on listing deleted pods, and the node would pick any of them.
+        let mut endpoints = udp::endpoints(store, service, self.source, self.destination);
+        endpoints.retain(|endpoint| endpoint.is_eligible);
+        let has_live_pod = endpoints
+            .iter()
+            .any(|endpoint| !has_left(endpoint.workload) && !endpoint.workload.is_declared());
+        let has_deleted_pod = endpoints
+            .iter()
+            .any(|endpoint| was_tunnelled(endpoint.address));
+        endpoints.is_empty() || (has_deleted_pod && !has_live_pod)
     }
 
     /// The flow that the client's NetworkPolicies must allow. Where the node picks the endpoint, one allowed endpoint is enough

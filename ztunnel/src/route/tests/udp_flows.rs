@@ -4,10 +4,8 @@ use super::*;
 use crate::route::udp::UdpInput;
 
 fn server(name: &str, address: &str) -> Workload {
-    Workload {
-        udp_tunnel: true,
-        ..endpoint_of(pod(name, &[address]), SERVICE, &[(53, 5353)])
-    }
+    endpoint_of(pod(name, &[address]), SERVICE, &[(53, 5353)])
+        .with_template(|t| t.udp_tunnel = true)
 }
 
 /// Where a flow is tunnelled to, if it had this endpoint so far.
@@ -44,8 +42,7 @@ fn a_draining_endpoint_keeps_its_flows_but_gets_no_new_ones() {
     for (draining, expected) in [(true, "10.0.0.2:5353"), (false, "10.0.0.3:5353")] {
         let leaving = Workload {
             status: HealthStatus::Unhealthy,
-            draining,
-            ..server("a", "10.0.0.2")
+            ..server("a", "10.0.0.2").with_template(|t| t.draining = draining)
         };
         let mesh = Mesh::new([leaving, server("b", "10.0.0.3")]).with(service(
             SERVICE,
@@ -66,10 +63,7 @@ fn a_draining_endpoint_keeps_its_flows_but_gets_no_new_ones() {
 
 #[test]
 fn a_destination_is_gone_once_its_pod_has_left_the_mesh_and_is_not_ready() {
-    let opted_out = Workload {
-        udp_tunnel: false,
-        ..server("a", "10.0.0.2")
-    };
+    let opted_out = server("a", "10.0.0.2").with_template(|t| t.udp_tunnel = false);
     let unready = |pod| Workload {
         status: HealthStatus::Unhealthy,
         ..pod
@@ -91,5 +85,32 @@ fn a_destination_is_gone_once_its_pod_has_left_the_mesh_and_is_not_ready() {
             input.is_gone(&mesh.0, &input.route(&mesh.0).unwrap(), |_| true)
         });
         assert_eq!(is_gone, expected);
+    }
+}
+
+#[test]
+fn a_service_is_gone_while_its_slice_lists_a_deleted_pod_and_no_live_one() {
+    let listed = |address: &str| Workload {
+        uid: format!("c1/discovery.k8s.io/EndpointSlice/shop/cart/{address}").into(),
+        ..endpoint_of(plain(pod("listed", &[address])), SERVICE, &[(53, 5353)])
+    };
+    let mesh = Mesh::new(["10.0.0.2", "10.0.0.3"].map(listed)).with(service(
+        SERVICE,
+        "10.96.0.1",
+        &[(53, 5353)],
+    ));
+    let input = UdpInput {
+        source: &client(),
+        client: "10.0.0.1:4000".parse().unwrap(),
+        destination: "10.96.0.1:53".parse().unwrap(),
+        endpoint: None,
+    };
+    let route = input.route(&mesh.0).unwrap();
+
+    for (tunnelled, expected) in [("10.0.0.3", true), ("10.0.0.4", false)] {
+        assert_eq!(
+            input.is_gone(&mesh.0, &route, |address| address.ip() == ip(tunnelled)),
+            expected
+        );
     }
 }
