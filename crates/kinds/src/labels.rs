@@ -109,6 +109,17 @@ impl Selector {
     pub fn matches(&self, labels: &BTreeMap<String, String>) -> bool {
         self.0.iter().all(|requirement| requirement.matches(labels))
     }
+
+    /// The keys that a selected object has, each with its possible values if those are limited.
+    pub fn required_labels(&self) -> impl Iterator<Item = (&str, Option<&[String]>)> {
+        self.0
+            .iter()
+            .filter_map(|Requirement { key, operator }| match operator {
+                Operator::In(values) => Some((key.as_str(), Some(values.as_slice()))),
+                Operator::Exists => Some((key.as_str(), None)),
+                Operator::NotIn(_) | Operator::DoesNotExist => None,
+            })
+    }
 }
 
 impl From<Selector> for network_policy::Selector {

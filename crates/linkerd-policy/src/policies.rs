@@ -13,20 +13,23 @@ use crate::inbound::{
     Authentication, Authorization, IdentityMatch, Inbound, Network, Protocol, RateLimit, Reference,
     Route, Rules,
 };
-use crate::ports::{complement, difference, union};
+use crate::ports::{complement, difference, first_common, union};
 use crate::problem::Problems;
-use crate::resource::{
-    AuthorizationPolicy, PortReference, Resource, Server, ServerAuthorization, ServerRoute,
-};
+use crate::resource::{AuthorizationPolicy, PortReference, Resource, Server, ServerAuthorization};
+use crate::route::ServerRoute;
 use crate::settings::{DefaultPolicy, Settings};
 use crate::size::{PolicySize, Size, count_rules};
+use crate::store::{ByKind, Resources, Target};
 use crate::workload::{Defaults, Workload, WorkloadKind};
+
+/// A workload that more Servers select denies all connections.
+pub const MAX_SERVERS: usize = 128;
+
+const ROUTE_KINDS: [Kind; 3] = [Kind::HTTPRoute, Kind::LinkerdHTTPRoute, Kind::GRPCRoute];
 
 /// All valid resources, by namespace, kind and name.
 #[derive(Debug, Default)]
-pub struct Policies(HashMap<String, BTreeMap<Kind, ByName>>);
-
-type ByName = BTreeMap<String, (Resource, Size)>;
+pub struct Policies(HashMap<String, ByKind>);
 
 /// What decides the policy of a port.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -46,17 +49,14 @@ impl Policies {
     ) -> Option<Resource> {
         let kinds = self.0.entry(namespace.to_owned()).or_default();
         let named = kinds.entry(kind).or_default();
-        let before = match resource {
-            Some(resource) => {
-                let size = Size::of(&resource);
-                named.insert(name.to_owned(), (resource, size))
-            }
-            None => named.remove(name),
-        };
-        if kinds.values().all(BTreeMap::is_empty) {
+        let before = named.remove(name);
+        if let Some(resource) = resource {
+            named.insert(name, resource);
+        }
+        if kinds.values().all(Resources::is_empty) {
             self.0.remove(namespace);
         }
-        before.map(|(resource, _)| resource)
+        before
     }
 
     /// The namespaces that have a resource, in arbitrary order.
@@ -72,7 +72,7 @@ impl Policies {
         }
     }
 
-    fn of_kind(&self, namespace: &str, kind: Kind) -> Option<&ByName> {
+    fn of_kind(&self, namespace: &str, kind: Kind) -> Option<&Resources> {
         self.0.get(namespace)?.get(&kind)
     }
 }
@@ -87,20 +87,31 @@ pub struct NamespacePolicies<'p> {
 
 impl<'p> NamespacePolicies<'p> {
     pub fn get(self, kind: Kind, name: &str) -> Option<&'p Resource> {
-        let (resource, _) = self.all.of_kind(self.name, kind)?.get(name)?;
-        Some(resource)
+        Some(&self.all.of_kind(self.name, kind)?.get(name)?.resource)
     }
 
     /// The resources of a kind, by name.
     pub fn list(self, kind: Kind) -> impl Iterator<Item = (&'p str, &'p Resource)> {
-        let resources = self.all.of_kind(self.name, kind).into_iter().flatten();
-        resources.map(|(name, (resource, _))| (name.as_str(), resource))
+        self.all
+            .of_kind(self.name, kind)
+            .into_iter()
+            .flat_map(Resources::iter)
+    }
+
+    /// The resources of a kind that may apply to one of these targets, by name.
+    fn candidates(
+        self,
+        kind: Kind,
+        targets: impl IntoIterator<Item = Target>,
+    ) -> impl Iterator<Item = (&'p str, &'p Resource)> {
+        let resources = self.all.of_kind(self.name, kind);
+        let found = resources.map(|resources| resources.candidates(targets.into_iter()));
+        BTreeMap::from_iter(found.into_iter().flatten()).into_iter()
     }
 
     /// The routes that name a Server as a parent.
     pub fn routes(self) -> impl Iterator<Item = (Kind, &'p str, &'p ServerRoute)> {
-        let kinds = [Kind::HTTPRoute, Kind::LinkerdHTTPRoute, Kind::GRPCRoute];
-        kinds.into_iter().flat_map(move |kind| {
+        ROUTE_KINDS.into_iter().flat_map(move |kind| {
             self.list(kind)
                 .filter_map(move |(name, resource)| match resource {
                     Resource::Route(route) => Some((kind, name, route)),
@@ -110,9 +121,13 @@ impl<'p> NamespacePolicies<'p> {
     }
 
     /// The Servers that select a workload, oldest first, each with the ports that it names.
-    pub fn servers_of(self, workload: &Workload) -> Vec<(&'p str, PortSet)> {
+    /// `None` if they are more than [`MAX_SERVERS`].
+    pub fn servers_of(self, workload: &Workload) -> Option<Vec<(&'p str, PortSet)>> {
+        let all = self.all.of_kind(self.name, Kind::LinkerdServer).into_iter();
         let mut servers = Vec::new();
-        for (name, resource) in self.list(Kind::LinkerdServer) {
+        for (name, resource) in
+            all.flat_map(|all| all.candidates(Target::of_labels(&workload.labels)))
+        {
             let Resource::Server(server) = resource else {
                 continue;
             };
@@ -134,18 +149,28 @@ impl<'p> NamespacePolicies<'p> {
                 };
                 servers.push((server.created, name, ports));
             }
+            if servers.len() > MAX_SERVERS {
+                return None;
+            }
         }
+
         servers.sort_by_key(|(created, name, _)| (*created, *name));
-        servers
-            .into_iter()
-            .map(|(_, name, ports)| (name, ports))
-            .collect()
+        Some(
+            servers
+                .into_iter()
+                .map(|(_, name, ports)| (name, ports))
+                .collect(),
+        )
     }
 
     /// Divides all ports of a workload among its Servers and default policies. No set is empty.
     pub fn sources(self, workload: &Workload, namespace: &Defaults) -> Vec<(Source, PortSet)> {
-        let (mut sources, mut taken) = (Vec::new(), PortSet::default());
-        for (name, ports) in self.servers_of(workload) {
+        let mut sources = Vec::new();
+        let mut taken = PortSet::default();
+        let Some(servers) = self.servers_of(workload) else {
+            return vec![(Source::Default(DefaultPolicy::Deny), complement(&taken))];
+        };
+        for (name, ports) in servers {
             sources.push((Source::Server(name.to_owned()), difference(&ports, &taken)));
             taken = union(&taken, &ports);
         }
@@ -176,7 +201,7 @@ impl<'p> NamespacePolicies<'p> {
             None => self.settings.opaque_ports.iter().cloned().collect(),
         };
         // The oldest Server is applied last.
-        for (name, ports) in self.servers_of(workload).into_iter().rev() {
+        for (name, ports) in self.servers_of(workload).into_iter().flatten().rev() {
             opaque = match self.protocol(name) {
                 Some(Protocol::Opaque | Protocol::Tls) => union(&opaque, &ports),
                 _ => difference(&opaque, &ports),
@@ -250,10 +275,14 @@ impl<'p> NamespacePolicies<'p> {
             return;
         };
         inbound.protocol = server.protocol;
-        let mut attached: Vec<_> = self.attached(name).collect();
-        if server.is_invalid || attached.iter().any(|(.., route)| route.is_unreadable) {
+        let mut denying = self
+            .routes_of(name)
+            .flat_map(|(.., route)| &route.denying_servers);
+        if server.is_invalid || denying.any(|only| only.as_deref().is_none_or(|only| only == name))
+        {
             return;
         }
+
         inbound.rate_limit = self.rate_limit(name).cloned();
         for (own, authorization) in self.server_authorizations(name, server) {
             inbound.authorizations.push(Authorization {
@@ -268,6 +297,8 @@ impl<'p> NamespacePolicies<'p> {
         inbound
             .authorizations
             .extend(self.by_default(server.access_policy));
+
+        let mut attached: Vec<_> = self.attached(name).collect();
         attached.sort_by_key(|(kind, name, route)| {
             (route.created.is_none(), route.created, kind.group(), *name)
         });
@@ -295,7 +326,8 @@ impl<'p> NamespacePolicies<'p> {
         name: &str,
         server: &Server,
     ) -> impl Iterator<Item = (&'p str, &'p ServerAuthorization)> {
-        self.list(Kind::ServerAuthorization)
+        let targets = Target::of_labels(&server.labels).chain([Target::Name(name.to_owned())]);
+        self.candidates(Kind::ServerAuthorization, targets)
             .filter_map(move |(own, resource)| {
                 let Resource::ServerAuthorization(authorization) = resource else {
                     return None;
@@ -349,7 +381,7 @@ impl<'p> NamespacePolicies<'p> {
             .all
             .of_kind(self.name, kind)
             .and_then(|all| all.get(name));
-        stored.map_or(Size::MINIMAL, |(_, size)| *size)
+        stored.map_or(Size::MINIMAL, |entry| entry.size)
     }
 
     /// The size of [`Self::targeting`]. Adds the namespaces of the authentications to `total`.
@@ -361,8 +393,10 @@ impl<'p> NamespacePolicies<'p> {
             for reference in &policy.authentications {
                 let all = self.all.of_kind(&reference.namespace, reference.kind);
                 match all.and_then(|all| all.get(&reference.name)) {
-                    Some((Resource::MeshTls(_), size)) => identities = *size,
-                    Some((_, size)) => networks = *size,
+                    Some(entry) if matches!(entry.resource, Resource::MeshTls(_)) => {
+                        identities = entry.size
+                    }
+                    Some(entry) => networks = entry.size,
                     None => continue,
                 }
                 total.namespaces.insert(&reference.namespace);
@@ -401,15 +435,13 @@ impl<'p> NamespacePolicies<'p> {
 
     /// Each Server that loses a port of the workload, with an older Server that selects it and the port.
     pub fn conflicts(self, workload: &Workload) -> Vec<(&'p str, &'p str, u16)> {
-        let servers = self.servers_of(workload);
+        let servers = self.servers_of(workload).unwrap_or_default();
         let conflicts = servers
             .iter()
             .enumerate()
             .filter_map(|(index, (name, ports))| {
-                servers[..index].iter().find_map(|(older, taken)| {
-                    let common = difference(ports, &complement(taken));
-                    Some((*name, *older, *common.ranges().first()?.start()))
-                })
+                let mut older = servers[..index].iter();
+                older.find_map(|(older, taken)| Some((*name, *older, first_common(ports, taken)?)))
             });
         conflicts.collect()
     }
@@ -421,15 +453,29 @@ impl<'p> NamespacePolicies<'p> {
         }
     }
 
+    /// The routes that may be meant for a Server.
+    fn routes_of(self, server: &str) -> impl Iterator<Item = (Kind, &'p str, &'p ServerRoute)> {
+        ROUTE_KINDS.into_iter().flat_map(move |kind| {
+            let candidates = self.candidates(kind, [Target::Name(server.to_owned())]);
+            candidates.filter_map(move |(name, resource)| match resource {
+                Resource::Route(route) => Some((kind, name, route)),
+                _ => None,
+            })
+        })
+    }
+
     fn attached(self, server: &str) -> impl Iterator<Item = (Kind, &'p str, &'p ServerRoute)> {
-        self.routes().filter(move |(.., route)| {
+        self.routes_of(server).filter(move |(.., route)| {
             route.refusal.is_none() && route.parents.iter().any(|parent| parent.name == server)
         })
     }
 
     /// The oldest valid HTTPLocalRateLimitPolicy of a Server.
     pub fn rate_limit(self, server: &str) -> Option<&'p RateLimit> {
-        let limits = self.list(Kind::HTTPLocalRateLimitPolicy);
+        let limits = self.candidates(
+            Kind::HTTPLocalRateLimitPolicy,
+            [Target::Name(server.to_owned())],
+        );
         let limits = limits.filter_map(|(_, resource)| match resource {
             Resource::RateLimit(limit) if limit.server == server => Some(limit),
             _ => None,
@@ -437,24 +483,25 @@ impl<'p> NamespacePolicies<'p> {
         Some(&limits.min_by_key(|limit| limit.created)?.limit)
     }
 
-    fn authorization_policies(self) -> impl Iterator<Item = (&'p str, &'p AuthorizationPolicy)> {
-        let policies = self.list(Kind::LinkerdAuthorizationPolicy);
-        policies.filter_map(|(name, resource)| match resource {
-            Resource::AuthorizationPolicy(policy) => Some((name, policy)),
-            _ => None,
-        })
-    }
-
     fn policies_of_target(
         self,
         kind: Kind,
         name: &str,
     ) -> impl Iterator<Item = (&'p str, &'p AuthorizationPolicy)> {
-        self.authorization_policies()
-            .filter(move |(_, policy)| match &policy.target {
-                Some((target_kind, target)) => *target_kind == kind && target == name,
-                None => kind == Kind::LinkerdServer,
-            })
+        let candidates = self.candidates(
+            Kind::LinkerdAuthorizationPolicy,
+            [Target::Name(name.to_owned())],
+        );
+        candidates.filter_map(move |(own, resource)| {
+            let Resource::AuthorizationPolicy(policy) = resource else {
+                return None;
+            };
+            let target = policy
+                .target
+                .as_ref()
+                .map_or(Kind::LinkerdServer, |(kind, _)| *kind);
+            (target == kind).then_some((own, policy))
+        })
     }
 
     /// The AuthorizationPolicies of a Server or route. One with a missing authentication is left out.
@@ -464,13 +511,10 @@ impl<'p> NamespacePolicies<'p> {
             let mut identities = policy.account.clone().map(|account| vec![account]);
             let mut networks = Network::all();
             for reference in &policy.authentications {
-                match self
-                    .all
-                    .of_kind(&reference.namespace, reference.kind)?
-                    .get(&reference.name)?
-                {
-                    (Resource::MeshTls(listed), _) => identities = Some(listed.clone()),
-                    (Resource::Networks(listed), _) => networks.clone_from(listed),
+                let all = self.all.of_kind(&reference.namespace, reference.kind)?;
+                match &all.get(&reference.name)?.resource {
+                    Resource::MeshTls(listed) => identities = Some(listed.clone()),
+                    Resource::Networks(listed) => networks.clone_from(listed),
                     _ => return None,
                 }
             }
@@ -504,19 +548,15 @@ impl<'p> NamespacePolicies<'p> {
         })
     }
 
-    /// Whether an AuthorizationPolicy of this namespace requires an authentication of `namespace`.
-    pub fn refers_to(self, namespace: &str) -> bool {
-        let policies = self.authorization_policies();
-        let mut references = policies.flat_map(|(_, policy)| &policy.authentications);
-        references.any(|reference| reference.namespace == namespace)
-    }
-
     /// The references of an authorization to objects that are missing or invalid.
     pub fn unresolved(self, resource: &Resource) -> Vec<Problem> {
         let mut problems = Problems::default();
         let mut check = |field: String, kind: Kind, namespace: &str, name: &str| {
             let resources = self.all.of_kind(namespace, kind);
-            if !resources.is_some_and(|resources| resources.contains_key(name)) {
+            if resources
+                .and_then(|resources| resources.get(name))
+                .is_none()
+            {
                 let parent = if kind.name().ends_with("Route") {
                     " with a Server as its parent"
                 } else {

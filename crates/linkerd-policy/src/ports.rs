@@ -32,6 +32,18 @@ pub fn difference(ports: &PortSet, without: &PortSet) -> PortSet {
     complement(&union(&complement(ports), without))
 }
 
+/// The lowest port of both sets.
+pub(crate) fn first_common(first: &PortSet, second: &PortSet) -> Option<u16> {
+    let starts = first
+        .ranges()
+        .iter()
+        .chain(second.ranges())
+        .map(|range| *range.start());
+    starts
+        .filter(|port| first.contains(*port) && second.contains(*port))
+        .min()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;

@@ -6,14 +6,14 @@
 use kinds::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kinds::labels::Selector;
 use kinds::linkerd as api;
-use kinds::{Kind, Object, ParentReference, Problem};
+use kinds::{Kind, Object, Problem};
 
 use crate::clients::{self, CORE, is_kind, wrong_kind};
 use crate::inbound::{
     Authentication, IdentityMatch, Network, Protocol, RateLimit, RateLimitOverride, Reference,
-    Rules,
 };
 use crate::problem::Problems;
+use crate::route::ServerRoute;
 use crate::selector::{self, Labels};
 use crate::settings::{DefaultPolicy, Settings};
 
@@ -43,12 +43,6 @@ pub struct Server {
     pub(crate) protocol: Protocol,
     pub(crate) access_policy: DefaultPolicy,
     pub(crate) is_invalid: bool,
-}
-
-impl Server {
-    pub fn selects_pod(&self, labels: &Labels) -> bool {
-        self.pods.as_ref().is_some_and(|pods| pods.matches(labels))
-    }
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -90,20 +84,6 @@ pub struct ServerRateLimit {
     pub(crate) limit: RateLimit,
 }
 
-/// An HTTPRoute or GRPCRoute that has a Server among its parents.
-#[derive(Debug, Clone, PartialEq)]
-pub struct ServerRoute {
-    pub(crate) created: Option<i64>,
-    /// The parents that are Servers.
-    pub parents: Vec<ParentReference>,
-    /// Why it attaches to no Server, if so.
-    pub refusal: Option<String>,
-    pub(crate) hostnames: Vec<String>,
-    pub rules: Rules,
-    /// A part of it could not be decoded, so its Servers deny everything.
-    pub(crate) is_unreadable: bool,
-}
-
 impl Resource {
     /// The kinds that [`Self::parse`] reads.
     pub const KINDS: [Kind; 9] = [
@@ -139,18 +119,11 @@ impl Resource {
                 let server = server(&o.spec, created, object.labels(), problems);
                 return (Some(Self::Server(server)), found.0);
             }
-            Object::LinkerdHTTPRoute(o) => {
-                return route(object, created, http_parts(&o.spec), found);
-            }
-            Object::HTTPRoute(o) => return route(object, created, http_parts(&o.spec), found),
-            Object::GRPCRoute(o) => {
-                let spec = &o.spec;
-                let mut rules = spec.rules.clone();
-                for rule in &mut rules {
-                    rule.matches = non_empty(&rule.matches);
-                }
-                let parts = (&*spec.parent_refs, &*spec.hostnames, Rules::Grpc(rules));
-                return route(object, created, parts, found);
+            Object::LinkerdHTTPRoute(_) | Object::HTTPRoute(_) | Object::GRPCRoute(_) => {
+                return match ServerRoute::parse(object, created, problems) {
+                    Some(route) => (Some(Self::Route(route)), found.0),
+                    None => (None, Vec::new()),
+                };
             }
             Object::LinkerdAuthorizationPolicy(o) => Self::AuthorizationPolicy(
                 authorization_policy(&o.spec, namespace, settings, problems),
@@ -182,25 +155,6 @@ impl Resource {
             _ => return (None, Vec::new()),
         };
         ((!found.set_effect(effect)).then_some(resource), found.0)
-    }
-}
-
-/// A route's parents, hostnames and rules.
-type RouteParts<'a> = (&'a [ParentReference], &'a [String], Rules);
-
-fn http_parts(spec: &kinds::HTTPRouteSpec) -> RouteParts<'_> {
-    let mut rules = spec.rules.clone();
-    for rule in &mut rules {
-        rule.matches = non_empty(&rule.matches);
-    }
-    (&spec.parent_refs, &spec.hostnames, Rules::Http(rules))
-}
-
-/// An empty list of rules or matches means one that matches everything.
-fn non_empty<T: Clone + Default>(items: &[T]) -> Vec<T> {
-    match items {
-        [] => vec![T::default()],
-        items => items.to_vec(),
     }
 }
 
@@ -438,41 +392,4 @@ fn rate_limit(spec: &api::RateLimitSpec, object: &Object, problems: &mut Problem
         identity,
         overrides,
     }
-}
-
-fn route(
-    object: &Object,
-    created: Option<i64>,
-    (parents, hostnames, rules): RouteParts<'_>,
-    mut problems: Problems,
-) -> (Option<Resource>, Vec<Problem>) {
-    let default_group = object.kind().group();
-    let servers = parents.iter().enumerate().filter(|(_, parent)| {
-        let group = parent.group.as_deref().unwrap_or(default_group);
-        let kind = parent.kind.as_deref().unwrap_or_default();
-        group.eq_ignore_ascii_case(POLICY) && kind.eq_ignore_ascii_case("Server")
-    });
-    let refusal = servers.clone().find_map(|(index, parent)| {
-        let is_foreign = parent.namespace.as_ref().is_some_and(|other| other != object.namespace());
-        let (field, reason) = match parent {
-            _ if is_foreign => ("namespace", "must be the route's own namespace"),
-            ParentReference { port: Some(_), .. } => ("port", "must not be set"),
-            ParentReference { section_name: Some(_), .. } => ("sectionName", "must not be set"),
-            _ => return None,
-        };
-        Some(format!("spec.parentRefs[{index}].{field}: {reason} for a Server; the route attaches to no Server"))
-    });
-    let parents: Vec<_> = servers.map(|(_, parent)| parent.clone()).collect();
-    if parents.is_empty() {
-        return (None, Vec::new());
-    }
-    let route = ServerRoute {
-        created,
-        parents,
-        refusal,
-        hostnames: hostnames.to_vec(),
-        rules,
-        is_unreadable: problems.set_effect("the route's Servers deny all traffic"),
-    };
-    (Some(Resource::Route(route)), problems.0)
 }

@@ -2,6 +2,7 @@
 //! Finds what decoding loses without an error: unknown keys, and empty values that would read as absent.
 
 use super::null_fields::{self, SCOPE_KEYS};
+use super::readable;
 use crate::defect::{Defect, Loss};
 use crate::istio::{AuthorizationPolicy, RuleFrom, RuleTo};
 use crate::object::Kind;
@@ -61,6 +62,13 @@ pub(super) fn empty_values(kind: Kind, object: &Node<'_>) -> Vec<Defect> {
     }
     for path in null_fields::paths_in_files(kind) {
         add_empty_values(spec, "spec", path, &mut defects);
+    }
+
+    // Such a route would match every request, and admit its clients there.
+    if readable::is_server_route(object, kind) {
+        for path in null_fields::SERVER_ROUTE {
+            add_empty_values(spec, "spec", path, &mut defects);
+        }
     }
 
     // A policy without rules often has no selector, and one with `policyTypes` has said what it isolates.

@@ -20,7 +20,16 @@ pub fn placeholder_from_header(text: &str) -> Option<(ObjectKey, PackedObject)> 
         }
         is_in_header
     });
-    let header: String = header_lines.collect();
+    let mut header: String = header_lines.collect();
+
+    // The Server's name cannot be read, so the route counts for all Servers of its namespace.
+    let words = Vec::from_iter(
+        text.split(|c: char| !c.is_alphanumeric())
+            .filter(|word| !word.is_empty()),
+    );
+    if words.contains(&"parentRefs") && words.windows(2).any(|pair| pair == ["kind", "Server"]) {
+        header.push_str("\nspec: {parentRefs: [{group: policy.linkerd.io, kind: Server}]}\n");
+    }
 
     let documents = tree::from_yaml(&header, &mut 0).ok()?;
     let node = documents.nodes.first()?;

@@ -15,6 +15,15 @@ const SELECTOR: &[&str] = &[
     ".selector.matchLabels{}",
 ];
 
+/// The paths for a route of one of Linkerd's Servers.
+pub(super) const SERVER_ROUTE: [&str; 5] = [
+    ".rules",
+    ".rules[].matches",
+    ".rules[].matches[].path",
+    ".rules[].matches[].path.value",
+    ".rules[].matches[].method",
+];
+
 /// The paths below the spec. `[]` is each item of a list, `{}` each value of a map, and `.*` each field.
 pub(crate) fn paths(kind: Kind) -> impl Iterator<Item = &'static str> {
     let own: &[&str] = match kind {

@@ -15,7 +15,7 @@ pub enum SecurityImpact {
     /// No security resource is lost.
     None,
     /// A security resource is lost. This placeholder has its metadata and status, and [`Loss::Spec`]. Plugins, GatewayPolicies and
-    /// the kinds of `policy.linkerd.io` count as such, as do objects with TLS origination, an ExternalAuth filter or listeners that
+    /// the kinds of `policy.linkerd.io` count as such, as do objects with TLS origination, an ExternalAuth filter, a Server as parent or listeners that
     /// ask for client certificates. These also keep the readable fields of their spec.
     Policy(PackedObject),
     /// The text may contain any security resource, in any namespace.
@@ -24,12 +24,14 @@ pub enum SecurityImpact {
 
 impl SecurityImpact {
     pub(super) fn assess(node: &Node<'_>, kind: Kind, failure: &DecodeError) -> Self {
+        let is_server_route = readable::is_server_route(node, kind);
         let has_security_settings = node.field("spec").is_some_and(|spec| match kind {
             Kind::BackendTLSPolicy => true,
             Kind::DestinationRule | Kind::IstioGateway | Kind::ListenerSet => {
                 readable::has_key(spec, "tls")
             }
-            Kind::HTTPRoute => readable::has_key(spec, "externalAuth"),
+            Kind::HTTPRoute => is_server_route || readable::has_key(spec, "externalAuth"),
+            Kind::GRPCRoute => is_server_route,
             _ => false,
         });
 
@@ -58,6 +60,7 @@ impl SecurityImpact {
                 Kind::IstioGateway | Kind::ListenerSet => {
                     listeners = readable::take_listeners(&mut rest)
                 }
+                _ if is_server_route => readable::keep_scope(&mut rest),
                 _ => {}
             }
             let decodes = |part: Node<'_>| read(&part, &key).is_ok();

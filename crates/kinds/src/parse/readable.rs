@@ -4,6 +4,8 @@
 use std::borrow::Cow;
 
 use crate::defect::{Defect, Loss};
+use crate::object::Kind;
+use crate::restriction::resembles;
 use crate::tree::{Node, Value, decode};
 
 /// Removes each field that `decodes` rejects on its own, and adds its path to `dropped`. The fields of `spec` and
@@ -43,6 +45,25 @@ pub(super) fn has_key(node: &Node<'_>, wanted: &str) -> bool {
         Value::Sequence(items) => items.iter().any(|item| has_key(item, wanted)),
         _ => false,
     }
+}
+
+/// Whether the object is a route that mentions a Server of Linkerd.
+pub(super) fn is_server_route(object: &Node<'_>, kind: Kind) -> bool {
+    fn mentions_server(node: &Node<'_>) -> bool {
+        match &node.value {
+            Value::Mapping(entries) => entries.iter().any(|(key, child)| {
+                *key == "kind" && child.text().is_some_and(|kind| resembles(kind, "Server"))
+                    || mentions_server(child)
+            }),
+            Value::Sequence(items) => items.iter().any(mentions_server),
+            _ => false,
+        }
+    }
+
+    matches!(
+        kind,
+        Kind::HTTPRoute | Kind::GRPCRoute | Kind::LinkerdHTTPRoute
+    ) && mentions_server(object)
 }
 
 fn spec_fields<'n, 'i>(object: &'n mut Node<'i>) -> Option<&'n mut Vec<(Cow<'i, str>, Node<'i>)>> {

@@ -69,6 +69,8 @@ pub(crate) struct InboundPolicies {
     captured: Links<NamespacedName, NamespacedName>,
     /// The referenced policies that admit each waypoint.
     by_waypoint: Links<NamespacedName, NamespacedName>,
+    /// The referenced policies of each Server.
+    by_server: Links<NamespacedName, NamespacedName>,
 }
 
 /// The parts of the policy resources that a derivation can depend on.
@@ -121,6 +123,10 @@ impl InboundPolicies {
                 .map_or(name, |(shared, _)| shared.clone());
             self.by_waypoint
                 .set(&name, policy.waypoints.iter().cloned(), work);
+            if let Source::Server(server) = &policy.source {
+                let server = NamespacedName::new(pod.namespace.clone(), server.as_str());
+                self.by_server.set(&name, [server], work);
+            }
             self.shared.set(&name, Some(policy), work);
             work.ensure(SharedPolicy(name.clone()));
             names.push(name);
@@ -142,6 +148,7 @@ impl InboundPolicies {
             .filter(|name| !self.references.contains_key(*name))
         {
             self.by_waypoint.set(name, [], work);
+            self.by_server.set(name, [], work);
             self.shared.set(name, None, work);
         }
     }

@@ -2,11 +2,12 @@
 //! Linkerd's objects count against the budget, and deny their traffic when they exceed it.
 
 use kinds::Kind;
+use kinds::parse::Format;
 use model::output::xds::ResourceType;
 use proto::security;
 use serde_json::{Value, json};
 
-use super::{Cluster, index_of, key};
+use super::{Cluster, index_of, key, source_events};
 
 const BUDGET: usize = 1 << 20;
 
@@ -186,4 +187,85 @@ fn a_route_with_an_invalid_match_withholds_the_open_routes_from_a_sidecar() {
         Vec::from_iter(routes.iter().map(|route| &route.reference.name)),
         ["restricted"]
     );
+}
+
+const RESTRICTED_ROUTE: &str = "apiVersion: VERSION
+kind: HTTPRoute
+metadata: {name: admin, namespace: acme}
+spec:
+  parentRefs: [{group: policy.linkerd.io, kind: Server, name: s00}]
+  hostnames: [app]
+  rules: [{matches: [{path: {value: /admin}}]}]
+";
+
+/// Whether each of two Servers admits any client, once the route is added.
+fn admit_clients(route: &str) -> [bool; 2] {
+    let mut events = source_events(route, Format::Yaml);
+    if events.is_empty() {
+        let placeholder = kinds::parse::placeholder_from_header(route);
+        events.extend(placeholder.map(|(_, object)| kinds::Event::Applied(object.unpack())));
+    }
+
+    let mut cluster = cluster(&policies(2, 1));
+    cluster.apply_events(events);
+    [1000, 1001].map(|port| {
+        let policy = cluster
+            .index
+            .linkerd_inbound(&key(Kind::Pod, "acme/app"), port);
+        !policy.expect("a policy").authorizations.is_empty()
+    })
+}
+
+#[test]
+fn a_mistaken_route_makes_the_servers_deny_that_it_may_be_meant_for() {
+    let own = [false, true];
+    let all = [false, false];
+    for version in ["gateway.networking.k8s.io/v1", "policy.linkerd.io/v1beta3"] {
+        let route = RESTRICTED_ROUTE.replace("VERSION", version);
+        assert_eq!(admit_clients(&route), [true, true]);
+
+        for (right, wrong, expected) in [
+            ("parentRefs", "parentRef", own),
+            ("spec:", "sepc:", own),
+            ("kind: Server", "kind: Sever", own),
+            ("kind: Server, ", "", own),
+            ("group: policy.linkerd.io", "group: linkerd.io", own),
+            ("name: s00", "name: s00, port: 1000", own),
+            ("name: s00", "name: s00, port: http", own),
+            ("[app]", "['http://app']", own),
+            ("[app]", "app", own),
+            ("matches", "matchs", own),
+            ("{value: /admin}", "/admin", own),
+            ("/admin", "null", own),
+            ("name: s00", "nmae: s00", all),
+            ("[app]", "[app", all),
+        ] {
+            assert_eq!(
+                admit_clients(&route.replace(right, wrong)),
+                expected,
+                "{version}: {right} as {wrong}"
+            );
+        }
+    }
+}
+
+#[test]
+fn a_pod_with_too_many_servers_denies_all_ports() {
+    let limit = linkerd_policy::MAX_SERVERS;
+    for (count, is_open) in [(limit, true), (limit + 1, false)] {
+        let cluster = cluster(&policies(count, 1));
+        let policy = cluster
+            .index
+            .linkerd_inbound(&key(Kind::Pod, "acme/app"), 80);
+        assert_eq!(
+            !policy.expect("a policy").authorizations.is_empty(),
+            is_open
+        );
+        assert_eq!(
+            cluster
+                .findings(Kind::Pod, "acme/app")
+                .contains("128 Servers"),
+            !is_open
+        );
+    }
 }

@@ -5,7 +5,7 @@ use std::collections::{BTreeSet, HashMap, HashSet};
 
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kinds::{Kind, ObjectKey};
-use linkerd_policy::{NamespacePolicies, Resource, ServerRoute, Source};
+use linkerd_policy::{MAX_SERVERS, NamespacePolicies, Resource, ServerRoute, Source, WorkloadKind};
 
 use super::{pod_policies, policy_resources};
 use crate::index::findings::Findings;
@@ -73,9 +73,11 @@ fn policies_of_server<'s>(
     namespace: &'s str,
     server: &'s str,
 ) -> impl Iterator<Item = (&'s NamespacedName, &'s PortPolicy)> {
-    let shared = state.linkerd.policies.shared.in_namespace(namespace);
-    shared
-        .filter(move |(_, policy)| matches!(&policy.source, Source::Server(name) if name == server))
+    let store = &state.linkerd.policies;
+    let names = Vec::from_iter(store.by_server.get(&NamespacedName::new(namespace, server)));
+    names
+        .into_iter()
+        .filter_map(|name| Some((name, store.shared.get(name)?)))
 }
 
 /// Reports missing references, Servers that have no port or lose one, and routes that an ambient pod cannot enforce.
@@ -113,6 +115,16 @@ pub(crate) fn check_linkerd_policies(state: &State, findings: &mut Findings) {
             continue;
         };
 
+        if policies.servers_of(workload).is_none() {
+            let kind = match workload.kind {
+                WorkloadKind::External => Kind::ExternalWorkload,
+                WorkloadKind::Pod | WorkloadKind::SidecarPod => Kind::Pod,
+            };
+            let reason = format!(
+                "more than {MAX_SERVERS} Servers select these labels, so the workload denies all connections"
+            );
+            found.insert((name.key(kind), Problem::new("metadata.labels", reason)));
+        }
         for (server, older, port) in policies.conflicts(workload) {
             let reason = format!(
                 "the older Server {older} also selects port {port} of a workload, and applies there"
@@ -143,9 +155,15 @@ fn servers_without_ports(state: &State) -> BTreeSet<(ObjectKey, Problem)> {
         .map(|(name, workload)| (&*name.namespace, workload))
         .collect();
     let mut has_port: HashMap<_, bool> = HashMap::new();
+    let mut over_limit = HashSet::new();
     for (namespace, workload) in workloads {
-        let policies = policy_resources(state, namespace).into_iter();
-        for (server, ports) in policies.flat_map(|policies| policies.servers_of(workload)) {
+        let Some(servers) =
+            policy_resources(state, namespace).and_then(|policies| policies.servers_of(workload))
+        else {
+            over_limit.insert(namespace);
+            continue;
+        };
+        for (server, ports) in servers {
             *has_port.entry((namespace, server)).or_default() |= !ports.is_empty();
         }
     }
@@ -157,6 +175,7 @@ fn servers_without_ports(state: &State) -> BTreeSet<(ObjectKey, Problem)> {
         };
 
         let (field, cause) = match (has_port.get(&(&*name.namespace, &*name.name)), &spec.port) {
+            _ if over_limit.contains(&*name.namespace) => return None,
             (None, _) => (selector, format!("matches no {kind}")),
             (Some(false), Some(IntOrString::String(port)))
                 if !SIDECAR_PORTS.contains(&port.as_str()) =>
