@@ -7,7 +7,7 @@
 
 mod registration;
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -36,6 +36,8 @@ const SILENCE: Duration = MACHINE_REPORT_INTERVAL.saturating_mul(4);
 const REFRESH_SECONDS: i64 = 120;
 /// How long the entry of a disconnected machine stays, if the control plane has created it.
 const RETENTION_SECONDS: i64 = 300;
+/// The same if another machine of its namespace has its address. A new entry's first report arrives within this time.
+const REPLACED_RETENTION_SECONDS: i64 = 10;
 /// Bounds the writes that one machine can cause.
 const MIN_WRITE_INTERVAL: Duration = Duration::from_secs(1);
 const MAX_REASON_CHARS: usize = 256;
@@ -228,11 +230,26 @@ impl Machines {
         sessions.retain(|_, session| session.last_report.elapsed() < SILENCE);
 
         let (index, now) = (self.index.read(), now().as_second());
+        let connected = index
+            .reporting_machines()
+            .filter(|(_, status)| !status.replica.is_empty());
+        let addresses_in_use: HashSet<_> = connected
+            .filter_map(|(entry, status)| registered_address(entry, status))
+            .collect();
+
         let silent = index
             .reporting_machines()
             .filter(|(entry, _)| !sessions.contains_key(entry));
         let expired = silent.filter_map(|(entry, status)| {
-            let expiry = expiry(status, &self.replica, is_leader, now)?;
+            // Two entries with one address would give clients the wrong identity.
+            let is_replaced = registered_address(entry, status)
+                .is_some_and(|address| addresses_in_use.contains(&address));
+            let retention = if is_replaced {
+                REPLACED_RETENTION_SECONDS
+            } else {
+                RETENTION_SECONDS
+            };
+            let expiry = expiry(status, &self.replica, is_leader.then_some(retention), now)?;
             Some((entry.clone(), status.clone(), expiry))
         });
         expired.collect()
@@ -259,14 +276,29 @@ impl Machines {
     }
 }
 
-/// What `replica` does to the entry of a machine that does not report to it.
-fn expiry(status: &MachineStatus, replica: &str, is_leader: bool, now: i64) -> Option<Expiry> {
+/// The namespace of an entry that the control plane has created, and the part of its name that holds the address.
+fn registered_address<'e>(
+    entry: &'e NamespacedName,
+    status: &MachineStatus,
+) -> Option<(&'e str, &'e str)> {
+    let address = entry.name.strip_prefix(&status.group)?.strip_prefix('-')?;
+    Some((&entry.namespace, address))
+}
+
+/// What `replica` does to the entry of a machine that does not report to it. Only the leader has a `retention`, in seconds.
+fn expiry(
+    status: &MachineStatus,
+    replica: &str,
+    retention: Option<i64>,
+    now: i64,
+) -> Option<Expiry> {
     let age = now.saturating_sub(status.updated);
     if status.replica.is_empty() {
-        let is_abandoned = is_leader && !status.group.is_empty() && age > RETENTION_SECONDS;
+        let is_abandoned =
+            !status.group.is_empty() && retention.is_some_and(|retention| age > retention);
         return is_abandoned.then_some(Expiry::Delete);
     }
-    let has_crashed = is_leader && age > 2 * REFRESH_SECONDS;
+    let has_crashed = retention.is_some() && age > 2 * REFRESH_SECONDS;
     (status.replica == replica || has_crashed).then_some(Expiry::Disconnect)
 }
 
@@ -297,14 +329,38 @@ mod tests {
     use super::*;
 
     #[test]
+    fn entries_of_two_groups_have_the_same_address_only_in_one_namespace() {
+        let address = |namespace: &str, group: &str, host: u8| {
+            let entry = NamespacedName::new(
+                namespace,
+                proto::registered_entry_name(group, [10, 0, 0, host].into()),
+            );
+            let status = MachineStatus {
+                group: group.to_owned(),
+                ..MachineStatus::default()
+            };
+            format!("{:?}", registered_address(&entry, &status).unwrap())
+        };
+
+        assert_eq!(address("shop", "db", 1), address("shop", "web-v2", 1));
+        assert_ne!(address("shop", "db", 1), address("shop", "web-v2", 2));
+        assert_ne!(address("shop", "db", 1), address("bank", "db", 1));
+    }
+
+    #[test]
     fn a_silent_machine_is_disconnected_and_only_a_registered_one_is_deleted() {
-        let after = |seconds, replica: &str, group: &str, is_leader| {
+        let after = |seconds, replica: &str, group: &str, is_leader: bool| {
             let status = MachineStatus {
                 replica: replica.to_owned(),
                 group: group.to_owned(),
                 ..MachineStatus::default()
             };
-            expiry(&status, "own", is_leader, seconds)
+            expiry(
+                &status,
+                "own",
+                is_leader.then_some(RETENTION_SECONDS),
+                seconds,
+            )
         };
 
         assert_eq!(after(0, "own", "", false), Some(Expiry::Disconnect));

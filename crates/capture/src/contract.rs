@@ -15,6 +15,9 @@ pub const DNS_PORT: u16 = 15053;
 /// SOCKS5, if enabled.
 pub const SOCKS5_PORT: u16 = 15080;
 
+/// An abstract Unix socket that a machine's ztunnel holds while it limits the ports of tunnels. Istio has none.
+pub const TUNNEL_PORTS_SOCKET: &str = "culvert-tunnel-ports";
+
 /// A value to set or match in a packet or connection mark; only the bits of `mask` belong to us.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
 pub struct Mark {

@@ -25,7 +25,8 @@ pub(crate) fn has_hbone() -> io::Result<bool> {
 /// A ztunnel that enforces `TUNNEL_PORTS` holds this abstract socket.
 pub(crate) fn has_tunnel_ports() -> io::Result<bool> {
     let table = std::fs::read("/proc/thread-self/net/unix")?;
-    Ok(String::from_utf8_lossy(&table).contains(" @culvert-tunnel-ports\n"))
+    let entry = format!(" @{}\n", capture::contract::TUNNEL_PORTS_SOCKET);
+    Ok(String::from_utf8_lossy(&table).contains(&entry))
 }
 
 /// Whether all ports for captured UDP have a socket.

@@ -148,7 +148,8 @@ impl Dedicated {
 
 /// While this socket exists, `redirect machine apply` knows that ztunnel limits the ports of tunnels, and may open port 15008.
 pub(super) fn announce_tunnel_ports() -> Option<UnixDatagram> {
-    let address = std::os::unix::net::SocketAddr::from_abstract_name("culvert-tunnel-ports");
+    let address =
+        std::os::unix::net::SocketAddr::from_abstract_name(capture::contract::TUNNEL_PORTS_SOCKET);
     let socket = address.and_then(|address| UnixDatagram::bind_addr(&address));
     socket
         .inspect_err(|error| warn!(%error, "cannot announce TUNNEL_PORTS"))

@@ -9,9 +9,11 @@ use anyhow::{Context as _, ensure};
 use capture::contract::PACKET_MARK;
 use http::uri::PathAndQuery;
 use http_client::{Client, Connector};
+use nix::sys::signal::{Signal, killpg};
+use nix::unistd::Pid;
 use ops::probe::{HttpGet, Probe, ProbeAction};
 use tokio::net::{TcpSocket, lookup_host};
-use tokio::process::Command;
+use tokio::process::{Child, Command};
 use tokio::sync::watch;
 use tracing::{info, warn};
 
@@ -94,20 +96,32 @@ async fn check(action: &ProbeAction, address: IpAddr, timeout: Duration) -> anyh
             connect(&host, *port).await
         }
         ProbeAction::Grpc { port, service } => grpc((address, *port).into(), service).await,
-        ProbeAction::Exec { program, arguments } => {
-            let mut command = Command::new(program);
-            command
-                .args(arguments)
-                .stdin(Stdio::null())
-                .stdout(Stdio::null())
-                .stderr(Stdio::null());
-            let status = command
-                .kill_on_drop(true)
-                .status()
-                .await
-                .context("cannot run the command")?;
-            ensure!(status.success(), "{status}");
-            Ok(())
+        ProbeAction::Exec { program, arguments } => exec(program, arguments).await,
+    }
+}
+
+async fn exec(program: &str, arguments: &[String]) -> anyhow::Result<()> {
+    let child = Command::new(program)
+        .args(arguments)
+        .stdin(Stdio::null())
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .process_group(0)
+        .spawn();
+    let mut group = ProcessGroup(child.context("cannot run the command")?);
+
+    let status = group.0.wait().await?;
+    ensure!(status.success(), "{status}");
+    Ok(())
+}
+
+/// Kills a command that is still running together with its children, which would accumulate with each timeout.
+struct ProcessGroup(Child);
+
+impl Drop for ProcessGroup {
+    fn drop(&mut self) {
+        if let Some(leader) = self.0.id() {
+            let _already_gone = killpg(Pid::from_raw(leader.cast_signed()), Signal::SIGKILL);
         }
     }
 }
@@ -232,6 +246,24 @@ mod tests {
         assert!(!passes(json!({"grpc": {"port": port}})).await);
         assert!(passes(json!({"exec": {"command": ["true"]}})).await);
         assert!(!passes(json!({"exec": {"command": ["false"]}})).await);
+    }
+
+    #[tokio::test]
+    async fn a_cancelled_command_leaves_no_children() {
+        let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
+        let port = listener.local_addr().unwrap().port();
+        let arguments = [
+            "-c".to_owned(),
+            format!("sleep 600 >/dev/tcp/127.0.0.1/{port} & wait"),
+        ];
+        let (child, _) = tokio::select! {
+            result = exec("bash", &arguments) => panic!("{result:?}"),
+            accepted = listener.accept() => accepted.unwrap(),
+        };
+
+        let mut lines = BufReader::new(child).lines();
+        let end = tokio::time::timeout(Duration::from_secs(60), lines.next_line()).await;
+        assert_eq!(end.unwrap().unwrap(), None);
     }
 
     #[test]
