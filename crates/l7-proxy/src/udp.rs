@@ -3,7 +3,6 @@
 //!
 //! An endpoint whose UDP the mesh captures gets a CONNECT-UDP stream. Any other gets the datagrams from a socket of the flow's own.
 
-use std::cell::RefCell;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr};
 use std::sync::Arc;
@@ -31,11 +30,6 @@ use crate::proxy::Proxy;
 use crate::state::{XdsState, own_workload};
 use crate::tcp::{authorize, backend_service};
 use crate::telemetry::{TcpRecord, TcpRecordParams};
-
-thread_local! {
-    /// Shared by the flows of a thread, so that an idle one holds no buffer.
-    static READ_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; 1 << 16]);
-}
 
 /// What a listener shares with a flow's task.
 pub struct Flow {
@@ -245,36 +239,9 @@ impl Upstream {
             return self.tunnel(downstream, queue, deliver).await;
         }
 
-        let send = async {
-            loop {
-                for payload in queue.next().await.payloads() {
-                    count_dropped(
-                        DropReason::SendFailed,
-                        self.socket.send(payload).await.is_err().into(),
-                    );
-                }
-            }
-        };
-        let receive = async {
-            loop {
-                self.socket
-                    .readable()
-                    .await
-                    .map_err(Failure::upstream_reset)?;
-                // An error is an ICMP message about an earlier datagram, after which the flow goes on.
-                READ_BUFFER.with_borrow_mut(|buffer| {
-                    self.socket
-                        .try_recv(buffer)
-                        .map(|length| deliver(&buffer[..length]))
-                        .ok()
-                });
-                tokio::task::coop::consume_budget().await;
-            }
-        };
-        tokio::select! {
-            result = send => result,
-            result = receive => result,
-        }
+        Err(Failure::upstream_reset(
+            proxy_core::udp::relay(&self.socket, queue, deliver).await,
+        ))
     }
 
     async fn tunnel(
@@ -314,6 +281,7 @@ impl Upstream {
 }
 
 /// A namespace must not reach another's pods or Services with the gateway's identity or address, by listing them as endpoints.
+/// A deleted pod is left out too, because it would get plaintext.
 fn endpoints<'s>(
     xds: &'s XdsState,
     proxy: &Proxy,
@@ -331,6 +299,7 @@ fn endpoints<'s>(
     );
     endpoints.retain(|endpoint| {
         endpoint.workload.namespace == service.namespace
+            && !xds.mesh.is_withdrawn(endpoint.address.ip())
             && xds
                 .mesh
                 .service_by_vip(&own.network, endpoint.address.ip(), None)

@@ -135,6 +135,8 @@ struct WorkloadDump<'a> {
     #[serde(skip_serializing_if = "is_default")]
     udp_tunnel: bool,
     #[serde(skip_serializing_if = "is_default")]
+    draining: bool,
+    #[serde(skip_serializing_if = "is_default")]
     east_west_gateway: bool,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     remote_ingresses: Vec<String>,
@@ -186,6 +188,7 @@ impl Serialize for Workload {
             canonical_revision: &self.canonical_revision,
             native_tunnel: self.native_tunnel,
             udp_tunnel: self.udp_tunnel,
+            draining: self.draining,
             east_west_gateway: self.east_west_gateway,
             remote_ingresses: strings(&self.remote_ingresses),
             remote_name: self.remote_name.as_deref(),
@@ -206,6 +209,8 @@ struct ServiceDump<'a> {
     shared: api::Service<&'a Endpoints>,
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     cidr_vips: &'a [NetworkCidr],
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    load_balancer_ips: &'a [std::net::IpAddr],
     ports: &'a Ports,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     subject_alt_names: Vec<String>,
@@ -238,6 +243,7 @@ impl<'a> ServiceDump<'a> {
                 endpoints,
             },
             cidr_vips: &service.cidr_vips,
+            load_balancer_ips: service.balancer_addresses(),
             ports: &service.ports,
             subject_alt_names: strings(&service.subject_alt_names),
             weighted_waypoints: &service.weighted_waypoints,

@@ -2,11 +2,13 @@
 //! The indexed in-memory store of workloads, services and policies.
 //!
 //! Lookups depend only on the latest update for each resource, never on the order in which different resources arrived.
+//! [`Store::is_withdrawn`] is the exception.
 
 mod addresses;
 mod policies;
 mod services;
 mod sorted;
+mod withdrawn;
 mod workloads;
 
 use std::net::IpAddr;
@@ -25,6 +27,7 @@ use crate::service::Service;
 use crate::workload::Workload;
 use policies::PolicyIndex;
 use services::ServiceIndex;
+use withdrawn::WithdrawnAddresses;
 use workloads::{LocalScope, WorkloadIndex};
 
 /// A proxy's view of the mesh.
@@ -37,6 +40,7 @@ pub struct Store {
     /// How many workloads have the attributes that those match.
     labelled_pods: usize,
     identities: HashMap<SpiffeId, IdentityCounts>,
+    withdrawn: WithdrawnAddresses,
     interner: Interner,
     generation: u64,
 }
@@ -215,6 +219,11 @@ impl Store {
                     .is_none_or(|service| service.is_visible_to(client_namespace))
             })
         })
+    }
+
+    /// Whether the address is still listed, but belonged to a pod that took UDP in tunnels and is gone.
+    pub fn is_withdrawn(&self, address: IpAddr) -> bool {
+        self.withdrawn.contains(address)
     }
 
     /// A workload by its own host name.
@@ -459,6 +468,7 @@ impl Store {
         self.labelled_pods += usize::from(workload.network_policy.is_some());
         self.workloads.insert(&workload);
         self.services.attach(&workload);
+        self.withdrawn.workload_added(&workload);
         pending.workloads.push(workload.uid.clone());
     }
 
@@ -468,6 +478,7 @@ impl Store {
         };
         self.labelled_pods -= usize::from(workload.network_policy.is_some());
         self.services.detach(&workload);
+        self.withdrawn.workload_removed(&workload);
         if self.workloads.is_local(&workload) {
             let counts = self.identity_mut(&workload.identity, pending);
             counts.local -= 1;
@@ -519,6 +530,8 @@ impl Store {
     }
 
     fn finish(&mut self, pending: PendingChanges) -> Changes {
+        self.withdrawn.prune(&self.workloads);
+
         let mut changes = Changes {
             workloads: sorted_distinct(pending.workloads),
             services: sorted_distinct(pending.services),

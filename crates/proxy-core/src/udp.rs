@@ -1,11 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
 //! What ztunnel and ingress gateways share for UDP: the counters of datagrams, and the idle time of a flow.
 
+use std::cell::RefCell;
+use std::io;
 use std::sync::LazyLock;
 use std::sync::atomic::{AtomicU64, Ordering};
 use std::time::{Duration, Instant};
 
+use hbone::datagrams::SendQueue;
 use ops::metrics::Metrics;
+use tokio::net::UdpSocket;
 
 const DROPPED: &str = "culvert_udp_datagrams_dropped_total";
 const EVICTED: &str = "culvert_udp_flows_evicted_total";
@@ -85,4 +89,42 @@ impl Activity {
 fn now_micros() -> u64 {
     static START: LazyLock<Instant> = LazyLock::new(Instant::now);
     START.elapsed().as_micros() as u64
+}
+
+thread_local! {
+    /// Shared by the flows of a thread, so that an idle one holds no buffer.
+    static READ_BUFFER: RefCell<Vec<u8>> = RefCell::new(vec![0; 1 << 16]);
+}
+
+/// Sends a flow's datagrams from a connected socket, and passes the replies to `deliver`, until the socket fails.
+pub async fn relay(socket: &UdpSocket, queue: &SendQueue, deliver: impl Fn(&[u8])) -> io::Error {
+    let send = async {
+        loop {
+            for payload in queue.next().await.payloads() {
+                count_dropped(
+                    DropReason::SendFailed,
+                    socket.send(payload).await.is_err().into(),
+                );
+            }
+        }
+    };
+    let receive = async {
+        loop {
+            if let Err(error) = socket.readable().await {
+                return error;
+            }
+            // An error is an ICMP message about an earlier datagram, after which the flow goes on.
+            READ_BUFFER.with_borrow_mut(|buffer| {
+                socket
+                    .try_recv(buffer)
+                    .map(|length| deliver(&buffer[..length]))
+                    .ok()
+            });
+            tokio::task::coop::consume_budget().await;
+        }
+    };
+    tokio::select! {
+        error = send => error,
+        error = receive => error,
+    }
 }

@@ -1,11 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Routing of a pod's outbound UDP flows. They use no waypoint, and stay in the cluster.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use mesh::service::Mode;
-use mesh::workload::{HealthStatus, TunnelProtocol};
+use mesh::workload::HealthStatus;
 use mesh::{NoEndpoint, Service, Store, Workload, udp};
 use network_policy::{Direction, Flow, Protocol};
 use proxy_core::network_policies::check;
@@ -15,25 +15,32 @@ use super::RouteError;
 /// Of a Service's endpoints that are not pods. They cost nothing to declare, and each is compared with every rule.
 const MAX_CHECKED_ADDRESSES: usize = 64;
 
+pub(crate) const ANY_PORT: u16 = 0;
+
 pub(crate) struct UdpInput<'a> {
     pub source: &'a Workload,
     pub client: SocketAddr,
     pub destination: SocketAddr,
     /// The flow's endpoint so far, which it keeps while that serves.
     pub endpoint: Option<SocketAddr>,
+    /// Whether the client has recently tunnelled to an address. A pod's address has [`ANY_PORT`].
+    pub was_tunnelled: &'a dyn Fn(SocketAddr) -> bool,
 }
 
 pub(crate) struct UdpRoute {
     pub service: Option<Arc<Service>>,
     /// `None` outside the mesh, and where the node picks a service's endpoint.
     pub workload: Option<Arc<Workload>>,
-    /// The application behind the tunnel. `None` if the datagrams are passed on unchanged.
+    /// The application behind the tunnel. `None` if the datagrams leave in plaintext.
     pub endpoint: Option<SocketAddr>,
+    /// The endpoint for the plaintext, if the node must not pick one. Otherwise it is passed on unchanged.
+    pub relay_to: Option<SocketAddr>,
 }
 
 impl UdpInput<'_> {
     /// # Errors
-    /// The service has endpoints that take a tunnel, and none of any kind is ready.
+    /// The service has endpoints that take a tunnel, and none of any kind is ready. Or the destination took
+    /// tunnels and is deleted.
     pub(crate) fn route(&self, store: &Store) -> Result<UdpRoute, RouteError> {
         let Self {
             source,
@@ -49,6 +56,7 @@ impl UdpInput<'_> {
             service: addressed.cloned(),
             workload: None,
             endpoint: None,
+            relay_to: None,
         };
         let Some(service) =
             addressed.filter(|service| service.load_balancer.mode != Mode::Passthrough)
@@ -61,6 +69,12 @@ impl UdpInput<'_> {
                 .as_ref()
                 .filter(|workload| workload.udp_tunnel)
                 .map(|_| destination);
+            let is_deleted_service = route.workload.is_none() && (self.was_tunnelled)(destination);
+            if is_deleted_service
+                || self.is_deleted_pod(store, destination.ip(), route.workload.as_deref())
+            {
+                return Err(self.deleted());
+            }
             return Ok(route);
         };
 
@@ -76,52 +90,51 @@ impl UdpInput<'_> {
         if let Some(picked) = kept.or_else(|| udp::pick(tunnelled, service, source, self.client)) {
             route.workload = Some(Arc::clone(picked.workload));
             route.endpoint = Some(picked.address);
-        } else if service.is_kubernetes()
-            && (count > 0 || store.endpoints(service).is_empty())
-            && !others.iter().any(|endpoint| endpoint.is_eligible)
-        {
-            let reason = if count > 0 {
-                NoEndpoint::NoneReady(count)
-            } else {
-                NoEndpoint::Empty
-            };
-            return Err(RouteError::NoEndpoint {
-                service: service.key(),
-                reason,
-            });
+            return Ok(route);
+        }
+
+        let eligible = others.into_iter().filter(|endpoint| endpoint.is_eligible);
+        let (deleted, live): (Vec<_>, Vec<_>) = eligible.partition(|endpoint| {
+            self.is_deleted_pod(store, endpoint.address.ip(), Some(endpoint.workload))
+        });
+        if !deleted.is_empty() {
+            let picked =
+                udp::pick(live, service, source, self.client).ok_or_else(|| self.deleted())?;
+            route.workload = Some(Arc::clone(picked.workload));
+            route.relay_to = Some(picked.address);
+        } else if live.is_empty() {
+            if service.is_kubernetes() && (count > 0 || store.endpoints(service).is_empty()) {
+                let reason = if count > 0 {
+                    NoEndpoint::NoneReady(count)
+                } else {
+                    NoEndpoint::Empty
+                };
+                return Err(RouteError::NoEndpoint {
+                    service: service.key(),
+                    reason,
+                });
+            }
+            if (self.was_tunnelled)(destination) {
+                return Err(self.deleted());
+            }
         }
         Ok(route)
     }
 
-    /// Whether a route without a tunnel leads only to deleted pods. `was_tunnelled` says that an address belonged to one.
-    pub(crate) fn is_gone(
-        &self,
-        store: &Store,
-        route: &UdpRoute,
-        was_tunnelled: impl Fn(SocketAddr) -> bool,
-    ) -> bool {
-        // A terminating pod leaves the mesh before its address is withdrawn.
-        let has_left = |workload: &Workload| {
-            workload.status != HealthStatus::Healthy && workload.protocol == TunnelProtocol::None
+    /// The store knows such an address only while it is listed, and not after a restart. The client's history covers the rest.
+    fn is_deleted_pod(&self, store: &Store, ip: IpAddr, owner: Option<&Workload>) -> bool {
+        let is_live = |owner: &Workload| {
+            owner.udp_tunnel || owner.status == HealthStatus::Healthy && !owner.is_declared()
         };
-        let balanced = route
-            .service
-            .as_ref()
-            .filter(|service| service.load_balancer.mode != Mode::Passthrough);
-        let Some(service) = balanced else {
-            return route.workload.as_deref().is_none_or(has_left);
-        };
+        !owner.is_some_and(is_live)
+            && (store.is_withdrawn(ip) || (self.was_tunnelled)(SocketAddr::new(ip, ANY_PORT)))
+    }
 
-        // An EndpointSlice may go on listing deleted pods, and the node would pick any of them.
-        let mut endpoints = udp::endpoints(store, service, self.source, self.destination);
-        endpoints.retain(|endpoint| endpoint.is_eligible);
-        let has_live_pod = endpoints
-            .iter()
-            .any(|endpoint| !has_left(endpoint.workload) && !endpoint.workload.is_declared());
-        let has_deleted_pod = endpoints
-            .iter()
-            .any(|endpoint| was_tunnelled(endpoint.address));
-        endpoints.is_empty() || (has_deleted_pod && !has_live_pod)
+    fn deleted(&self) -> RouteError {
+        RouteError::UnknownOwner {
+            endpoint: self.destination,
+            cause: "it took tunnels until recently, so it gets no plaintext".to_owned(),
+        }
     }
 
     /// The flow that the client's NetworkPolicies must allow. Where the node picks the endpoint, one allowed endpoint is enough
@@ -134,10 +147,11 @@ impl UdpInput<'_> {
             protocol: Protocol::Udp,
             port: destination.port(),
         };
+        let picked = route.endpoint.or(route.relay_to);
         let balanced = route
             .service
             .iter()
-            .filter(|service| route.endpoint.is_none() && service.is_kubernetes());
+            .filter(|service| picked.is_none() && service.is_kubernetes());
         let endpoints = balanced
             .flat_map(|service| udp::endpoints(store, service, self.source, self.destination));
         let (declared, pods): (Vec<_>, Vec<_>) =
@@ -151,6 +165,6 @@ impl UdpInput<'_> {
         let best = flows
             .find(|flow| check(store, flow, &[Direction::Egress]).is_ok())
             .or(first);
-        Some(best.unwrap_or_else(|| to(route.endpoint.unwrap_or(self.destination))))
+        Some(best.unwrap_or_else(|| to(picked.unwrap_or(self.destination))))
     }
 }

@@ -15,26 +15,26 @@ use crate::route::udp::UdpInput;
 
 const MAX_UNREAD_REPLIES: usize = 4;
 
-/// Whether the pod's datagrams to `server` must take a tunnel, by what is known of it now.
+/// Whether the pod's datagrams to `server` must take a tunnel or avoid a deleted pod, by what is known of it now.
 pub(in crate::proxy) fn is_tunnelled(pod: &PodContext, server: SocketAddr) -> bool {
-    let Some(source) = pod
-        .udp
-        .get()
-        .and_then(|_| pod.workload().ok())
-        .filter(|source| source.udp_tunnel)
-    else {
+    let Some(flows) = pod.udp.get() else {
         return false;
     };
+    let Some(source) = pod.workload().ok().filter(|source| source.udp_tunnel) else {
+        return false;
+    };
+
     // The client's address only selects among the endpoints that take a tunnel.
     let input = UdpInput {
         source: &source,
         client: server,
         destination: server,
         endpoint: None,
+        was_tunnelled: &|address| flows.tunnelled.is_recent(address),
     };
     input
         .route(&pod.shared.mesh.read())
-        .map_or(true, |route| route.endpoint.is_some())
+        .map_or(true, |route| route.endpoint.or(route.relay_to).is_some())
 }
 
 /// Like [`is_tunnelled`], after an on-demand lookup. If that fails, the flow is tried and reports it.
@@ -55,7 +55,7 @@ pub(in crate::proxy) async fn needs_tunnel(pod: &PodContext, server: SocketAddr)
     is_tunnelled(pod, server)
 }
 
-/// Sends `request` through a tunnel, never in plaintext, and waits for the datagram that `is_reply` accepts.
+/// Sends `request` on a flow of its own, and waits for the datagram that `is_reply` accepts.
 pub(in crate::proxy) async fn exchange(
     pod: &Arc<PodContext>,
     server: SocketAddr,

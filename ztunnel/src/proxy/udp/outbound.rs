@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! A UDP flow that the pod's application begins: routed, authorized, and then tunnelled or passed on unchanged.
 
+use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
@@ -13,6 +14,7 @@ use mesh::balance::server_identities;
 use mesh::{Store, Workload};
 use network_policy::Protocol;
 use proxy_core::telemetry::baggage;
+use tokio::net::UdpSocket;
 
 use super::Origin;
 use super::flows::{Ends, Entry};
@@ -23,9 +25,8 @@ use crate::proxy::connections::{
 use crate::proxy::context::PodContext;
 use crate::proxy::network_policies::{CheckedFlow, denied};
 use crate::proxy::outbound::{PodDialer, labels};
-use crate::route::RouteError;
 use crate::route::required_keys::RequiredKeys;
-use crate::route::udp::{UdpInput, UdpRoute};
+use crate::route::udp::{ANY_PORT, UdpInput, UdpRoute};
 use crate::telemetry::{
     ConnectionInfo, ConnectionLabels, ConnectionRecord, PeerLabels, Reporter, Security,
 };
@@ -44,7 +45,7 @@ pub(super) async fn serve(pod: Arc<PodContext>, entry: Entry, origin: Origin, fi
         None => return,
     };
     // Its client, such as a gateway, cannot be reached by a tunnel, and expects no plaintext.
-    if origin == Origin::Reply && flow.route.endpoint.is_none() {
+    if origin == Origin::Reply && flow.route.endpoint.or(flow.route.relay_to).is_none() {
         return entry.block().await;
     }
 
@@ -77,20 +78,7 @@ impl<'a> OutboundFlow<'a> {
                 .await?;
         }
 
-        let store = shared.mesh.read();
-        let input = input(&source, entry);
-        let route = input.route(&store)?;
-        let is_recent = |address| entry.tunnelled().is_recent(address);
-        if route.endpoint.is_none() && is_recent(remote) && input.is_gone(&store, &route, is_recent)
-        {
-            let cause = "it took tunnels until recently, so it gets no plaintext".to_owned();
-            return Err(RouteError::UnknownOwner {
-                endpoint: remote,
-                cause,
-            }
-            .into());
-        }
-        drop(store);
+        let route = with_input(&source, entry, |input| input.route(&shared.mesh.read()))?;
         *entry.endpoint.lock() = route.endpoint;
         Ok(Self {
             pod,
@@ -103,7 +91,9 @@ impl<'a> OutboundFlow<'a> {
     fn record_tunnel(&self) {
         if let Some(endpoint) = self.route.endpoint {
             self.entry.tunnelled().record(self.entry.ends.remote);
-            self.entry.tunnelled().record(endpoint);
+            self.entry
+                .tunnelled()
+                .record(SocketAddr::new(endpoint.ip(), ANY_PORT));
         }
     }
 
@@ -116,7 +106,7 @@ impl<'a> OutboundFlow<'a> {
                 Security::MutualTls,
                 CONNECT_UDP,
             ),
-            None => (remote, Security::Unknown, UDP),
+            None => (route.relay_to.unwrap_or(remote), Security::Unknown, UDP),
         };
         let peer = route
             .workload
@@ -155,7 +145,9 @@ impl<'a> OutboundFlow<'a> {
         let mesh = &self.pod.shared.mesh;
         {
             let store = mesh.read();
-            if let Some(flow) = input(&self.source, entry).policy_flow(&store, route) {
+            if let Some(flow) = with_input(&self.source, entry, |input| {
+                input.policy_flow(&store, route)
+            }) {
                 CheckedFlow::outbound(flow)
                     .admit(&store, &tracked)
                     .map_err(denied)?;
@@ -163,6 +155,13 @@ impl<'a> OutboundFlow<'a> {
         }
 
         let work = async {
+            if let Some(endpoint) = route.relay_to {
+                entry.start_metering(record.meter());
+                return self
+                    .relay(endpoint)
+                    .await
+                    .map_err(|error| Failure::Relay(error.to_string()));
+            }
             let Some((endpoint, workload)) = route.endpoint.zip(route.workload.as_deref()) else {
                 return entry.pass(first, record.meter()).await;
             };
@@ -188,9 +187,30 @@ impl<'a> OutboundFlow<'a> {
 
         let store = shared.mesh.read();
         std::mem::replace(checked_generation, store.generation()) == store.generation()
-            || input(&self.source, self.entry)
-                .route(&store)
-                .is_ok_and(|route| route.endpoint == self.route.endpoint)
+            || with_input(&self.source, self.entry, |input| input.route(&store)).is_ok_and(
+                |route| {
+                    route.endpoint == self.route.endpoint && route.relay_to == self.route.relay_to
+                },
+            )
+    }
+
+    /// Sends plaintext from a socket of its own, because the client expects the replies from the Service's address.
+    async fn relay(&self, endpoint: SocketAddr) -> io::Result<()> {
+        let entry = self.entry;
+        let sockets = self.pod.dns_sockets();
+        let socket = UdpSocket::from_std(capture::socket::udp_connect(
+            sockets.netns,
+            endpoint,
+            sockets.mark,
+        )?)?;
+
+        let relay =
+            proxy_core::udp::relay(&socket, &entry.queue, |payload| entry.deliver(&[payload]));
+        entry
+            .finish
+            .run_until_cancelled(relay)
+            .await
+            .map_or(Ok(()), Err)
     }
 
     async fn tunnel(&self, endpoint: SocketAddr, workload: &Workload) -> Result<(), Failure> {
@@ -239,13 +259,15 @@ impl<'a> OutboundFlow<'a> {
     }
 }
 
-fn input<'a>(source: &'a Workload, entry: &Entry) -> UdpInput<'a> {
-    UdpInput {
+fn with_input<T>(source: &Workload, entry: &Entry, decide: impl FnOnce(UdpInput<'_>) -> T) -> T {
+    let endpoint = *entry.endpoint.lock();
+    decide(UdpInput {
         source,
         client: entry.ends.local,
         destination: entry.ends.remote,
-        endpoint: *entry.endpoint.lock(),
-    }
+        endpoint,
+        was_tunnelled: &|address| entry.tunnelled().is_recent(address),
+    })
 }
 
 pub(super) fn required_keys(

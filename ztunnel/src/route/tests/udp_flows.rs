@@ -15,6 +15,7 @@ fn endpoint(mesh: &Mesh, destination: &str, so_far: Option<&str>) -> Option<Stri
         client: "10.0.0.1:4000".parse().unwrap(),
         destination: destination.parse().unwrap(),
         endpoint: so_far.map(|address| address.parse().unwrap()),
+        was_tunnelled: &|_| false,
     };
     let route = input.route(&mesh.0).unwrap();
     route.endpoint.map(|address| address.to_string())
@@ -61,56 +62,83 @@ fn a_draining_endpoint_keeps_its_flows_but_gets_no_new_ones() {
     }
 }
 
-#[test]
-fn a_destination_is_gone_once_its_pod_has_left_the_mesh_and_is_not_ready() {
-    let opted_out = server("a", "10.0.0.2").with_template(|t| t.udp_tunnel = false);
-    let unready = |pod| Workload {
-        status: HealthStatus::Unhealthy,
-        ..pod
+/// Where the plaintext goes, for a client that has tunnelled to `history`. `None` if it is refused.
+fn plaintext_target(mesh: &Mesh, destination: &str, history: &[&str]) -> Option<String> {
+    let input = UdpInput {
+        source: &client(),
+        client: "10.0.0.1:4000".parse().unwrap(),
+        destination: destination.parse().unwrap(),
+        endpoint: None,
+        was_tunnelled: &|address| history.contains(&address.to_string().as_str()),
     };
-    for (pod, expected) in [
-        (opted_out.clone(), [false, false]),
-        (plain(opted_out.clone()), [false, false]),
-        (unready(opted_out.clone()), [false, true]),
-        (unready(plain(opted_out)), [true, true]),
-    ] {
-        let mesh = Mesh::new([pod]).with(service(SERVICE, "10.96.0.1", &[(53, 5353)]));
-        let is_gone = ["10.0.0.2:5353", "10.96.0.1:53"].map(|destination| {
-            let input = UdpInput {
-                source: &client(),
-                client: "10.0.0.1:4000".parse().unwrap(),
-                destination: destination.parse().unwrap(),
-                endpoint: None,
-            };
-            input.is_gone(&mesh.0, &input.route(&mesh.0).unwrap(), |_| true)
-        });
-        assert_eq!(is_gone, expected);
+    let route = input.route(&mesh.0).ok()?;
+    assert_eq!(route.endpoint, None);
+    Some(route.relay_to.unwrap_or(input.destination).to_string())
+}
+
+fn listed(address: &str) -> Workload {
+    Workload {
+        uid: format!("c1/discovery.k8s.io/EndpointSlice/shop/cart/{address}").into(),
+        ..endpoint_of(plain(pod("listed", &[address])), SERVICE, &[(53, 5353)])
+            .with_template(|t| t.network_mode = mesh::workload::NetworkMode::HostNetwork)
     }
 }
 
 #[test]
-fn a_service_is_gone_while_its_slice_lists_a_deleted_pod_and_no_live_one() {
-    let listed = |address: &str| Workload {
-        uid: format!("c1/discovery.k8s.io/EndpointSlice/shop/cart/{address}").into(),
-        ..endpoint_of(plain(pod("listed", &[address])), SERVICE, &[(53, 5353)])
-    };
-    let mesh = Mesh::new(["10.0.0.2", "10.0.0.3"].map(listed)).with(service(
+fn a_pod_that_stops_taking_tunnels_gets_plaintext_only_if_it_is_ready() {
+    for status in [HealthStatus::Healthy, HealthStatus::Unhealthy] {
+        let mut service = service(SERVICE, "10.96.0.1", &[(53, 5353)]);
+        service.load_balancer.health_policy = mesh::service::HealthPolicy::AllowAll;
+        let mut mesh = Mesh::new([server("a", "10.0.0.2")]).with(service);
+        let opted_out = server("a", "10.0.0.2").with_template(|t| t.udp_tunnel = false);
+        mesh.0.upsert_workload(Workload {
+            status,
+            ..opted_out
+        });
+
+        for destination in ["10.0.0.2:5353", "10.96.0.1:53"] {
+            let target = plaintext_target(&mesh, destination, &[]);
+            assert_eq!(
+                target.as_deref(),
+                (status == HealthStatus::Healthy).then_some(destination)
+            );
+        }
+    }
+}
+
+#[test]
+fn a_slice_that_lists_a_deleted_pod_leads_only_to_its_other_endpoints() {
+    let deleted = pod("a", &["10.0.0.2"]).with_template(|t| t.udp_tunnel = true);
+    let mut mesh = Mesh::new([deleted.clone(), listed("10.0.0.2")]).with(service(
         SERVICE,
         "10.96.0.1",
         &[(53, 5353)],
     ));
-    let input = UdpInput {
-        source: &client(),
-        client: "10.0.0.1:4000".parse().unwrap(),
-        destination: "10.96.0.1:53".parse().unwrap(),
-        endpoint: None,
-    };
-    let route = input.route(&mesh.0).unwrap();
+    let target = |mesh: &Mesh| plaintext_target(mesh, "10.96.0.1:53", &[]);
 
-    for (tunnelled, expected) in [("10.0.0.3", true), ("10.0.0.4", false)] {
+    mesh.0.remove(&deleted.uid);
+    assert_eq!(target(&mesh), None);
+    mesh.0.upsert_workload(listed("192.0.2.7"));
+    assert_eq!(target(&mesh).unwrap(), "192.0.2.7:5353");
+    mesh.0
+        .upsert_workload(plain(pod("successor", &["10.0.0.2"])));
+    assert_eq!(target(&mesh).unwrap(), "10.96.0.1:53");
+}
+
+#[test]
+fn a_clients_history_covers_all_ports_of_a_pod_but_one_of_a_service() {
+    let mesh = Mesh::new([listed("10.0.0.3")]);
+    let history = ["10.0.0.2:0", "10.0.0.3:0", "192.0.2.1:53"];
+    for (destination, is_refused) in [
+        ("10.0.0.2:9", true),
+        ("10.0.0.3:9", true),
+        ("192.0.2.1:53", true),
+        ("192.0.2.1:9", false),
+    ] {
         assert_eq!(
-            input.is_gone(&mesh.0, &route, |address| address.ip() == ip(tunnelled)),
-            expected
+            plaintext_target(&mesh, destination, &history).is_none(),
+            is_refused,
+            "{destination}"
         );
     }
 }

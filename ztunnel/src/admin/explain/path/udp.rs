@@ -19,6 +19,7 @@ impl PathTracer<'_> {
             client: SocketAddr::new(self.source_ip(), 0),
             destination: self.destination,
             endpoint: None,
+            was_tunnelled: &|_| false,
         };
         let route = input.route(store).map_err(|error| error.to_string())?;
 
@@ -48,7 +49,7 @@ impl PathTracer<'_> {
             .filter(|endpoint| endpoint.is_eligible)
             .map(|endpoint| endpoint.address)
             .next();
-        let to = picked.unwrap_or(self.destination);
+        let to = route.relay_to.or(picked).unwrap_or(self.destination);
         let hop = match store.workload_by_ip(self.ctx.network, to.ip()) {
             Some(server) if server.udp_tunnel => self.plaintext_hop(server, to),
             Some(server) => Hop {
