@@ -59,7 +59,16 @@ pub fn parse(object: &NetworkPolicy, problems: &mut Vec<Problem>) -> Policy {
             format!("{unknown:?} is not Ingress or Egress"),
         );
     }
-    let selector = match selector(spec.pod_selector.as_ref()) {
+
+    // An invalid label, such as an unexpanded variable, would select no pod. Old API servers have stored invalid expressions.
+    let labels = LabelSelector {
+        match_labels: spec
+            .pod_selector
+            .as_ref()
+            .and_then(|selector| selector.match_labels.clone()),
+        match_expressions: None,
+    };
+    let selector = match Selector::parse(&labels).and(selector(spec.pod_selector.as_ref())) {
         Ok(selector) => selector,
         Err(error) => return refuse("spec.podSelector", error.to_string()),
     };

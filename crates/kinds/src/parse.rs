@@ -386,9 +386,9 @@ impl DocumentReader<'_> {
         };
         // Without a misspelt `from`, its rule would allow every peer. kubectl refuses such an object too.
         if kind == Kind::NetworkPolicy
-            && let Some(defect) = defects
-                .iter()
-                .find(|defect| defect.field.starts_with("spec"))
+            && let Some(defect) = defects.iter().find(|defect| {
+                !defect.field.starts_with("metadata") && !defect.field.starts_with("status")
+            })
         {
             let reason = format!("{} {}", defect.field, defect.reason);
             return self.reject(node, path, kind, DecodeError::at(node, &["spec"], reason));

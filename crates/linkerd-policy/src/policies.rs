@@ -275,10 +275,11 @@ impl<'p> NamespacePolicies<'p> {
             return;
         };
         inbound.protocol = server.protocol;
-        let mut denying = self
-            .routes_of(name)
-            .flat_map(|(.., route)| &route.denying_servers);
-        if server.is_invalid || denying.any(|only| only.as_deref().is_none_or(|only| only == name))
+        let denying = [None, Some(name.to_owned())].map(Target::Denying);
+        if server.is_invalid
+            || denying
+                .into_iter()
+                .any(|target| self.routes_for(&ROUTE_KINDS, target).next().is_some())
         {
             return;
         }
@@ -418,8 +419,9 @@ impl<'p> NamespacePolicies<'p> {
 
     /// Whether a GRPCRoute is attached to a Server. It displaces all HTTPRoutes.
     pub fn has_grpc_routes(self, server: &str) -> bool {
-        self.attached(server)
-            .any(|(kind, ..)| kind == Kind::GRPCRoute)
+        self.routes_for(&[Kind::GRPCRoute], Target::Name(server.to_owned()))
+            .next()
+            .is_some()
     }
 
     /// Whether a Server has routes that apply under its protocol.
@@ -453,21 +455,26 @@ impl<'p> NamespacePolicies<'p> {
         }
     }
 
-    /// The routes that may be meant for a Server.
-    fn routes_of(self, server: &str) -> impl Iterator<Item = (Kind, &'p str, &'p ServerRoute)> {
-        ROUTE_KINDS.into_iter().flat_map(move |kind| {
-            let candidates = self.candidates(kind, [Target::Name(server.to_owned())]);
-            candidates.filter_map(move |(name, resource)| match resource {
-                Resource::Route(route) => Some((kind, name, route)),
-                _ => None,
-            })
+    fn routes_for(
+        self,
+        kinds: &'static [Kind],
+        target: Target,
+    ) -> impl Iterator<Item = (Kind, &'p str, &'p ServerRoute)> {
+        let stored = kinds
+            .iter()
+            .filter_map(move |&kind| Some((kind, self.all.of_kind(self.name, kind)?)));
+        stored.flat_map(move |(kind, routes)| {
+            routes
+                .candidates(std::iter::once(target.clone()))
+                .filter_map(move |(name, resource)| match resource {
+                    Resource::Route(route) => Some((kind, name, route)),
+                    _ => None,
+                })
         })
     }
 
     fn attached(self, server: &str) -> impl Iterator<Item = (Kind, &'p str, &'p ServerRoute)> {
-        self.routes_of(server).filter(move |(.., route)| {
-            route.refusal.is_none() && route.parents.iter().any(|parent| parent.name == server)
-        })
+        self.routes_for(&ROUTE_KINDS, Target::Name(server.to_owned()))
     }
 
     /// The oldest valid HTTPLocalRateLimitPolicy of a Server.
@@ -558,7 +565,7 @@ impl<'p> NamespacePolicies<'p> {
                 .is_none()
             {
                 let parent = if kind.name().ends_with("Route") {
-                    " with a Server as its parent"
+                    " with a Server as its parent, so the Server's other routes decide its requests"
                 } else {
                     ""
                 };

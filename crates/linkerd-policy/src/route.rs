@@ -53,6 +53,12 @@ impl ServerRoute {
             ),
             _ => return None,
         };
+        let has_outbound_fields = match &rules {
+            Rules::Http(rules) => rules
+                .iter()
+                .any(|rule| !rule.backend_refs.is_empty() || rule.timeouts.is_some()),
+            Rules::Grpc(rules) => rules.iter().any(|rule| !rule.backend_refs.is_empty()),
+        };
         let mut route = Self {
             created,
             parents: Vec::new(),
@@ -68,18 +74,22 @@ impl ServerRoute {
                 add_misplaced_parents(value, &mut intended);
             }
         }
-        intended.retain(|parent| may_be_server(parent, object));
+        let may_be_server =
+            |parent: &ParentReference| may_be_server(parent, object, has_outbound_fields);
+        if intended.is_empty() && has_lost_parents(object) {
+            intended.push(ParentReference::default());
+        }
+        intended.retain(may_be_server);
         if intended.is_empty() {
             return None;
         }
-        intended.retain(|parent| is_local(parent, object));
 
         for (index, parent) in parents.iter().enumerate() {
             let at = format!("spec.parentRefs[{index}]");
             if is_server(parent, object) {
                 route.parents.push(parent.clone());
             } else {
-                if may_be_server(parent, object) {
+                if may_be_server(parent) {
                     problems.add(
                         at,
                         format!("a Server has the group {POLICY_GROUP} and the kind Server"),
@@ -92,9 +102,7 @@ impl ServerRoute {
                 let refusal =
                     format!("{at}.{field}: {reason} for a Server; the route attaches to no Server");
                 route.refusal.get_or_insert(refusal);
-                if !intended.is_empty() {
-                    problems.add(format!("{at}.{field}"), format!("{reason} for a Server"));
-                }
+                problems.add(format!("{at}.{field}"), format!("{reason} for a Server"));
             }
         }
         route.check_hostnames(problems);
@@ -158,11 +166,21 @@ fn is_server(parent: &ParentReference, route: &Object) -> bool {
     has_policy_group(parent, route) && kind.eq_ignore_ascii_case("Server")
 }
 
-fn may_be_server(parent: &ParentReference, route: &Object) -> bool {
+fn has_lost_parents(route: &Object) -> bool {
+    route
+        .defects()
+        .iter()
+        .any(|defect| defect.field.starts_with("spec.parentRefs"))
+}
+
+/// Whether the parent names a Server, or nothing valid in a route that only a Server has a use for.
+fn may_be_server(parent: &ParentReference, route: &Object, has_outbound_fields: bool) -> bool {
     match parent.kind.as_deref() {
-        // The CRDs give a parent without a kind this one.
-        None | Some("Gateway") => has_policy_group(parent, route) && !parent.name.is_empty(),
-        Some(kind) => resembles(kind, "Server"),
+        Some(kind) if resembles(kind, "Server") => true,
+        Some(kind) if resembles(kind, "EgressNetwork") => false,
+        _ if has_outbound_fields => false,
+        None if has_lost_parents(route) => true,
+        _ => has_policy_group(parent, route) && !parent.name.is_empty(),
     }
 }
 

@@ -16,6 +16,8 @@ pub(crate) enum Target {
     Any,
     /// The Server or route of this name.
     Name(String),
+    /// The Server, or all, that a mistaken route makes deny.
+    Denying(Option<String>),
     /// The workloads or Servers that have this label, with this value if there is one.
     Label(String, Option<String>),
 }
@@ -121,11 +123,15 @@ impl Resources {
             }
             Resource::RateLimit(limit) => vec![Target::Name(limit.server.clone())],
             Resource::Route(route) => {
-                let parents = route.parents.iter().map(|parent| Some(&parent.name));
-                parents
-                    .chain(route.denying_servers.iter().map(Option::as_ref))
-                    .map(named)
-                    .collect()
+                let parents = route
+                    .parents
+                    .iter()
+                    .map(|parent| Target::Name(parent.name.clone()));
+                let denying = route.denying_servers.iter().cloned().map(Target::Denying);
+                match route.refusal {
+                    Some(_) => denying.collect(),
+                    None => parents.chain(denying).collect(),
+                }
             }
             Resource::MeshTls(_) | Resource::Networks(_) => Vec::new(),
         }

@@ -191,6 +191,8 @@ fn a_mistake_denies_with_a_problem() {
         "podSelector: {matchLabels: {app: null}}, ingress: [{}]",
         "ingress: [{}], egress: null",
         "ingress: [{from: null}]",
+        "ingress: [{form: null}]",
+        "podSelector: {matchLabels: {app: '${APP}'}}",
         "ingress: [{from: [{podSelector: {matchLabels: null}}]}]",
         "ingress: [{from: [{namespaceSelector: {}, podSelector: null}]}]",
         "ingress: [{from: [{ipBlock: {cidr: 10.0.0.0/8, except: null}}]}]",

@@ -108,6 +108,20 @@ pub(crate) fn classify(api_version: &str, name: &str) -> KindSupport {
         None if resembles(name, Kind::HTTPRoute.name()) && is_near_group => {
             KindSupport::UnknownVersion(Kind::HTTPRoute)
         }
+        None if resembles(name, Kind::GRPCRoute.name()) && is_near_group => {
+            KindSupport::UnknownVersion(Kind::GRPCRoute)
+        }
+        None if resembles(name, Kind::HTTPRoute.name()) && group.contains("linkerd") => {
+            KindSupport::UnknownVersion(Kind::LinkerdHTTPRoute)
+        }
+        None if resembles(name, Kind::LinkerdServer.name()) && group.contains("linkerd") => {
+            KindSupport::UnknownVersion(Kind::LinkerdServer)
+        }
+        None if resembles(name, Kind::NetworkPolicy.name())
+            && (is_near_group || group == "extensions") =>
+        {
+            KindSupport::UnknownVersion(Kind::NetworkPolicy)
+        }
         None if resembles(name, Kind::ListenerSet.name()) && is_near_group => {
             KindSupport::UnknownVersion(Kind::ListenerSet)
         }

@@ -16,12 +16,14 @@ const SELECTOR: &[&str] = &[
 ];
 
 /// The paths for a route of one of Linkerd's Servers.
-pub(super) const SERVER_ROUTE: [&str; 5] = [
-    ".rules",
+pub(super) const SERVER_ROUTE: [&str; 7] = [
+    ".*",
     ".rules[].matches",
-    ".rules[].matches[].path",
-    ".rules[].matches[].path.value",
-    ".rules[].matches[].method",
+    ".rules[].matches[].*",
+    ".rules[].matches[].path.*",
+    ".rules[].matches[].method.*",
+    ".rules[].matches[].headers[].*",
+    ".rules[].matches[].queryParams[].*",
 ];
 
 /// The paths below the spec. `[]` is each item of a list, `{}` each value of a map, and `.*` each field.
@@ -132,23 +134,21 @@ pub(super) fn paths_in_files(kind: Kind) -> &'static [&'static str] {
         Kind::NetworkPolicy => &[
             ".policyTypes",
             ".podSelector.matchLabels{}",
-            ".ingress[].from",
+            ".ingress[].*",
             ".ingress[].from[].*",
             ".ingress[].from[].podSelector.*",
             ".ingress[].from[].podSelector.matchLabels{}",
             ".ingress[].from[].namespaceSelector.*",
             ".ingress[].from[].namespaceSelector.matchLabels{}",
             ".ingress[].from[].ipBlock.except",
-            ".ingress[].ports",
             ".ingress[].ports[].port",
-            ".egress[].to",
+            ".egress[].*",
             ".egress[].to[].*",
             ".egress[].to[].podSelector.*",
             ".egress[].to[].podSelector.matchLabels{}",
             ".egress[].to[].namespaceSelector.*",
             ".egress[].to[].namespaceSelector.matchLabels{}",
             ".egress[].to[].ipBlock.except",
-            ".egress[].ports",
             ".egress[].ports[].port",
         ],
         Kind::ReferenceGrant => &[".to[].name"],

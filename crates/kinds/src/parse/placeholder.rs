@@ -43,7 +43,14 @@ impl SecurityImpact {
             _ => return Self::None,
         };
         let Ok(key) = key_of(node, kind) else {
-            return unidentified;
+            let needs_placeholder =
+                is_server_route || matches!(kind, Kind::LinkerdServer | Kind::NetworkPolicy);
+            return match readable::with_valid_name(node) {
+                Some(named) if needs_placeholder && key_of(&named, kind).is_ok() => {
+                    Self::assess(&named, kind, failure)
+                }
+                _ => unidentified,
+            };
         };
 
         let mut rest = select_keys(node, &repair::SECTIONS);

@@ -47,7 +47,7 @@ pub(super) fn has_key(node: &Node<'_>, wanted: &str) -> bool {
     }
 }
 
-/// Whether the object is a route that mentions a Server of Linkerd.
+/// Whether the object is a route that mentions a Server of Linkerd, or that has neither readable parents nor an action.
 pub(super) fn is_server_route(object: &Node<'_>, kind: Kind) -> bool {
     fn mentions_server(node: &Node<'_>) -> bool {
         match &node.value {
@@ -60,10 +60,60 @@ pub(super) fn is_server_route(object: &Node<'_>, kind: Kind) -> bool {
         }
     }
 
+    let has_lost_parents = || {
+        let parents = object
+            .field("spec")
+            .and_then(|spec| spec.field("parentRefs"));
+        let is_lost = parents.is_some_and(|parents| match &parents.value {
+            Value::Sequence(items) => items
+                .iter()
+                .any(|item| !matches!(item.value, Value::Mapping(_))),
+            Value::Mapping(_) => false,
+            _ => true,
+        });
+        is_lost
+            && !["backendRefs", "filters", "timeouts"]
+                .iter()
+                .any(|key| has_key(object, key))
+    };
+
     matches!(
         kind,
         Kind::HTTPRoute | Kind::GRPCRoute | Kind::LinkerdHTTPRoute
-    ) && mentions_server(object)
+    ) && (mentions_server(object) || has_lost_parents())
+}
+
+/// A copy of an object whose name is invalid, under a name that is derived from it.
+pub(super) fn with_valid_name<'i>(object: &Node<'i>) -> Option<Node<'i>> {
+    let mut object = object.clone();
+    let Value::Mapping(sections) = &mut object.value else {
+        return None;
+    };
+    let (_, metadata) = sections.iter_mut().find(|(key, _)| *key == "metadata")?;
+
+    let written = metadata
+        .field("name")
+        .and_then(Node::text)
+        .unwrap_or_default();
+    let letters = String::from_iter(
+        written
+            .chars()
+            .filter(char::is_ascii_alphanumeric)
+            .take(200),
+    );
+    let name = format!("invalid-{}-name", letters.to_ascii_lowercase());
+    let Value::Mapping(fields) = &mut metadata.value else {
+        return None;
+    };
+    fields.retain(|(key, _)| *key != "name");
+    fields.push((
+        "name".into(),
+        Node {
+            line: 0,
+            value: Value::Text(name.into()),
+        },
+    ));
+    Some(object)
 }
 
 fn spec_fields<'n, 'i>(object: &'n mut Node<'i>) -> Option<&'n mut Vec<(Cow<'i, str>, Node<'i>)>> {

@@ -387,7 +387,7 @@ impl FileParser<'_> {
     fn record_impact(&mut self, finding: &Finding, document: Option<&str>) {
         let placeholder = match &finding.impact {
             SecurityImpact::None => None,
-            SecurityImpact::Policy(object) => finding.object.clone().zip(Some(object.clone())),
+            SecurityImpact::Policy(object) => Some((object.unpack().key(), object.clone())),
             // The document may hold more than its header says.
             SecurityImpact::Unknown => {
                 self.unknown_scope = true;

@@ -192,24 +192,40 @@ pub(crate) fn resolve_host<'s>(
 /// The namespace of an extension provider's host for the proxies of `client`, if the mesh configuration names none. Proxies cannot
 /// tell which is meant, and another namespace's newer entry must not get the calls. Empty while no object has the host.
 pub(crate) fn provider_namespace(state: &State, host: &str, client: &str) -> String {
-    let visible = exported_entry(state, host, client, client)
-        .or_else(|| resolve_host(state, host, state.root_namespace()));
-    let namespace = visible
-        .map(|host| host.namespace.clone())
-        .or_else(|| Some(state.mesh().parse_hostname(host)?.namespace))
-        .or_else(|| {
-            Some(
-                state
-                    .workloads
-                    .entries
-                    .claimants(host)
-                    .next()?
-                    .0
-                    .namespace
-                    .clone(),
-            )
-        });
-    namespace.as_deref().unwrap_or_default().to_owned()
+    let root = state.root_namespace();
+    let entries = &state.workloads.entries;
+    if exported_entry(state, host, client, client).is_some() {
+        return client.to_owned();
+    }
+    if entries.oldest_claimant(host, root).is_some() {
+        return root.to_owned();
+    }
+    if let Some(service) = state.mesh().parse_hostname(host) {
+        return service.namespace.to_string();
+    }
+    if entries.claimants(host).next().is_none() {
+        return String::new();
+    }
+
+    // As in Istio, the only entry counts even if it is private. If it is older than an exported one, either may be a tenant's.
+    let shared = || {
+        entries
+            .claimants(host)
+            .filter(|(name, _)| host_visibility(state, &name.namespace, host) == Visibility::Public)
+    };
+    let exported =
+        shared().find(|(_, entry)| entry.is_exported_to(client) || entry.is_exported_to(root));
+    let owner = match (shared().next(), exported) {
+        (Some((oldest, private)), Some((name, entry)))
+            if oldest.namespace != name.namespace && private.created < entry.created =>
+        {
+            None
+        }
+        (oldest, exported) => exported.or(oldest),
+    };
+
+    // The root namespace has no such host, so the calls fail.
+    owner.map_or(root, |(name, _)| &name.namespace).to_owned()
 }
 
 /// The definition of a host by a ServiceEntry in the namespace `owner`, if clients in `client` see it.

@@ -294,3 +294,53 @@ spec: {hosts: [bank.example, authz.strict.svc.cluster.local], exportTo: [.], res
         ["bank"]
     );
 }
+
+#[test]
+fn a_tenants_entry_never_replaces_the_authorizer() {
+    let entry = |namespace: &str, year: u32, host: &str, export_to: &str| {
+        format!("---
+apiVersion: networking.istio.io/v1
+kind: ServiceEntry
+metadata: {{name: authz, namespace: {namespace}, creationTimestamp: '{year}-01-01T00:00:00Z'}}
+spec: {{hosts: [{host}], exportTo: ['{export_to}'], resolution: DNS, ports: [{{name: http, number: 80, protocol: HTTP}}]}}
+")
+    };
+    let private = "serviceEntryVisibility: {defaultVisibility: NAMESPACE}";
+
+    for (host, operators, setting, expected) in [
+        ("authz.example", Some(("auth", "*")), "", "auth"),
+        ("authz.example", Some(("auth", "shop")), "", "auth"),
+        ("authz.example", Some(("auth", ".")), "", "istio-system"),
+        (
+            "authz.example",
+            Some(("istio-system", "shop")),
+            "",
+            "istio-system",
+        ),
+        ("authz.auth.svc.cluster.local", None, "", "auth"),
+        ("authz.example", None, private, "istio-system"),
+    ] {
+        let mesh = format!("---
+apiVersion: v1
+kind: ConfigMap
+metadata: {{name: istio, namespace: istio-system}}
+data: {{mesh: '{{extensionProviders: [{{name: a, envoyExtAuthzHttp: {{service: {host}, port: 80}}}}], {setting}}}'}}
+");
+        let own = operators.map(|(namespace, export_to)| entry(namespace, 2020, host, export_to));
+        let cluster = Cluster::of(
+            &[
+                mesh,
+                waypoint("shop"),
+                own.unwrap_or_default(),
+                entry("tenant", 2021, host, "*"),
+            ]
+            .concat(),
+        );
+
+        let settings = cluster.decoded::<proto::waypoint::Waypoint>(ResourceType::Waypoint);
+        assert_eq!(
+            settings[0].authorizers[0].namespace, expected,
+            "{host} {operators:?}"
+        );
+    }
+}

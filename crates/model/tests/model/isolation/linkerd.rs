@@ -237,6 +237,23 @@ fn a_mistaken_route_makes_the_servers_deny_that_it_may_be_meant_for() {
             ("matches", "matchs", own),
             ("{value: /admin}", "/admin", own),
             ("/admin", "null", own),
+            ("kind: Server", "kind: Service", own),
+            ("kind: Server", "kind: ''", own),
+            ("name: s00", "name: s00, namespace: staging", own),
+            ("kind: HTTPRoute", "kind: HttpRoute", own),
+            ("name: admin", "name: Admin_Route", own),
+            ("[app]", "null", own),
+            ("path: {value: /admin}", "headers: null", own),
+            (
+                "{group: policy.linkerd.io, kind: Server, name: s00}",
+                "s00",
+                own,
+            ),
+            (
+                "[{group: policy.linkerd.io, kind: Server, name: s00}]",
+                "null",
+                all,
+            ),
             ("name: s00", "nmae: s00", all),
             ("[app]", "[app", all),
         ] {
