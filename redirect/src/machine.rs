@@ -22,7 +22,7 @@ use self::host::Host;
 use crate::rules::plan::{
     Dns, Exclusions, Families, MachineOptions, Tunnels, bridges_table, machine_plan,
 };
-use crate::rules::program;
+use crate::rules::program::{self, TunnelPorts};
 
 #[derive(Debug, Parser)]
 #[command(
@@ -180,17 +180,26 @@ fn apply(netns: &Netns, options: &Options) -> anyhow::Result<String> {
             host.firewall.join(", ")
         );
         let remedy = "list the ports for the mesh in TUNNEL_PORTS, or set it to *";
-        match options.tunnel_ports.as_deref() {
-            Some("auto") => {
+
+        // Someone who restores the rules by hand may not have loaded the settings.
+        let running = program::running_tunnel_ports(netns)?;
+        let wanted = match options.tunnel_ports.as_deref() {
+            None | Some("") => running.filter(|ports| *ports != TunnelPorts::All),
+            Some("*") => Some(TunnelPorts::All),
+            Some("auto") => Some(TunnelPorts::Auto),
+            Some(_) => Some(TunnelPorts::List),
+        };
+        match wanted {
+            Some(TunnelPorts::Auto) => {
                 plan.tunnels = Tunnels::Dropped;
                 report.push(format!(
-                    "warning: {cause}, so that port is closed to new tunnels; {remedy}"
+                    "warning: {cause}, so that port is closed; {remedy}"
                 ));
             }
-            None | Some("") => report.push(format!(
+            None => report.push(format!(
                 "warning: {cause}, so mesh workloads reach every port; {remedy}"
             )),
-            Some(ports) if ports != "*" && program::has_unrestricted_ztunnel(netns)? => {
+            Some(TunnelPorts::List) if running.is_some_and(|ports| ports != TunnelPorts::List) => {
                 plan.tunnels = Tunnels::Dropped;
                 report.push("warning: port 15008 stays closed until ztunnel is restarted with TUNNEL_PORTS, and `apply` runs again, as its unit does".to_owned());
             }

@@ -84,11 +84,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     // The admin servers keep running until the drain is over.
     let (admin_shutdown, admin_drain) = ops::shutdown::channel();
 
-    let _tunnel_ports = config
-        .inpod
-        .tunnel_ports
-        .as_ref()
-        .and_then(|_| dedicated::announce_tunnel_ports());
+    let _tunnel_ports = dedicated::announce_tunnel_ports(&config.inpod.tunnel_ports);
     let upstreams = Upstreams::read(config.resolv_conf.clone());
     let ipv6 = config.inpod.ipv6;
     let dedicated = config.dedicated.clone().map(|workload| {

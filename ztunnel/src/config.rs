@@ -25,7 +25,7 @@ use ops::logging::{LogConfig, TargetAliases};
 use ops::program;
 use proxy_core::config::{AdminPorts, CertificateConfig, Credentials, drain_deadline};
 
-pub use self::dedicated::DedicatedConfig;
+pub use self::dedicated::{DedicatedConfig, TunnelPorts};
 pub use self::dns::{DnsConfig, DnsListen};
 use self::proxy_config::ProxyConfig;
 pub use self::variables::{RESTRICTED_VARIABLES, VARIABLES};
@@ -156,8 +156,7 @@ pub struct InPodConfig {
     pub ipv6: Ipv6,
     pub app_tunnel: AppTunnel,
     pub interception: Interception,
-    /// The only ports that a tunnel may reach. `None` allows all.
-    pub tunnel_ports: Option<Vec<u16>>,
+    pub tunnel_ports: TunnelPorts,
 }
 
 /// How the capture rules bring inbound plaintext to its listener.

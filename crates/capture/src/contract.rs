@@ -17,6 +17,8 @@ pub const SOCKS5_PORT: u16 = 15080;
 
 /// An abstract Unix socket that a machine's ztunnel holds while it limits the ports of tunnels. Istio has none.
 pub const TUNNEL_PORTS_SOCKET: &str = "culvert-tunnel-ports";
+/// The same while it relies on the capture rules to close the tunnel port behind a firewall.
+pub const TUNNEL_PORTS_AUTO_SOCKET: &str = "culvert-tunnel-ports-auto";
 
 /// A value to set or match in a packet or connection mark; only the bits of `mask` belong to us.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]

@@ -22,11 +22,9 @@ pub(crate) fn has_hbone() -> io::Result<bool> {
     Ok(has_socket(&sockets("tcp")?, INBOUND_HBONE_PORT, LISTEN))
 }
 
-/// A ztunnel that enforces `TUNNEL_PORTS` holds this abstract socket.
-pub(crate) fn has_tunnel_ports() -> io::Result<bool> {
+pub(crate) fn has_abstract_socket(name: &str) -> io::Result<bool> {
     let table = std::fs::read("/proc/thread-self/net/unix")?;
-    let entry = format!(" @{}\n", capture::contract::TUNNEL_PORTS_SOCKET);
-    Ok(String::from_utf8_lossy(&table).contains(&entry))
+    Ok(String::from_utf8_lossy(&table).contains(&format!(" @{name}\n")))
 }
 
 /// Whether all ports for captured UDP have a socket.

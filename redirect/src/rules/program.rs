@@ -165,10 +165,26 @@ pub fn apply_bridges(netns: &Netns, table: Table) -> Result<bool, ProgramError> 
     })
 }
 
-/// Whether a machine's ztunnel is running, and has started without a list of ports.
-pub fn has_unrestricted_ztunnel(netns: &Netns) -> Result<bool, ProgramError> {
+/// The value of `TUNNEL_PORTS`.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TunnelPorts {
+    All,
+    Auto,
+    List,
+}
+
+/// The setting with which a machine's ztunnel has started, if it is running.
+pub fn running_tunnel_ports(netns: &Netns) -> Result<Option<TunnelPorts>, ProgramError> {
     in_netns(netns, || {
-        Ok(listeners::has_hbone()? && !listeners::has_tunnel_ports()?)
+        Ok(
+            if listeners::has_abstract_socket(capture::contract::TUNNEL_PORTS_SOCKET)? {
+                Some(TunnelPorts::List)
+            } else if listeners::has_abstract_socket(capture::contract::TUNNEL_PORTS_AUTO_SOCKET)? {
+                Some(TunnelPorts::Auto)
+            } else {
+                listeners::has_hbone()?.then_some(TunnelPorts::All)
+            },
+        )
     })
 }
 

@@ -20,6 +20,7 @@ use tracing::warn;
 
 use crate::binding::PodInfo;
 use crate::config::DedicatedConfig;
+use crate::config::TunnelPorts;
 use crate::dns::hostnames::HostResolver;
 use crate::dns::upstreams::SocketContext;
 use crate::hot_restart::NamedSockets;
@@ -146,10 +147,14 @@ impl Dedicated {
     }
 }
 
-/// While this socket exists, `redirect machine apply` knows that ztunnel limits the ports of tunnels, and may open port 15008.
-pub(super) fn announce_tunnel_ports() -> Option<UnixDatagram> {
-    let address =
-        std::os::unix::net::SocketAddr::from_abstract_name(capture::contract::TUNNEL_PORTS_SOCKET);
+/// While this socket exists, `redirect machine apply` knows ztunnel's setting, and so whether it may open port 15008.
+pub(super) fn announce_tunnel_ports(ports: &TunnelPorts) -> Option<UnixDatagram> {
+    let name = match ports {
+        TunnelPorts::All => return None,
+        TunnelPorts::Auto => capture::contract::TUNNEL_PORTS_AUTO_SOCKET,
+        TunnelPorts::Only(_) => capture::contract::TUNNEL_PORTS_SOCKET,
+    };
+    let address = std::os::unix::net::SocketAddr::from_abstract_name(name);
     let socket = address.and_then(|address| UnixDatagram::bind_addr(&address));
     socket
         .inspect_err(|error| warn!(%error, "cannot announce TUNNEL_PORTS"))

@@ -124,19 +124,29 @@ fn default_address() -> Option<IpAddr> {
     towards("0.0.0.0:0", "192.0.2.1:9").or_else(|| towards("[::]:0", "[2001:db8::1]:9"))
 }
 
-/// Returns `None` for all ports. With `auto`, `redirect machine` closes the tunnel port of a machine that has a firewall.
-pub(super) fn tunnel_ports(reader: &mut Reader<'_>) -> Option<Vec<u16>> {
+/// The ports that inbound tunnels may reach.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub enum TunnelPorts {
+    #[default]
+    All,
+    /// All, but `redirect machine` closes the tunnel port of a machine that has a firewall.
+    Auto,
+    Only(Vec<u16>),
+}
+
+pub(super) fn tunnel_ports(reader: &mut Reader<'_>) -> TunnelPorts {
     reader.value("TUNNEL_PORTS", |text| {
         let port = |item: &str| {
             item.parse()
                 .map_err(|_| format!("has {item:?}, which is not a port"))
         };
         match text {
-            "" | "*" | "auto" => Ok(None),
+            "" | "*" => Ok(TunnelPorts::All),
+            "auto" => Ok(TunnelPorts::Auto),
             _ => split_list(text)
                 .map(port)
                 .collect::<Result<_, _>>()
-                .map(Some),
+                .map(TunnelPorts::Only),
         }
     })
 }

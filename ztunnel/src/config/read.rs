@@ -199,7 +199,7 @@ pub(super) fn inpod(reader: &mut Reader<'_>) -> InPodConfig {
     };
     InPodConfig {
         interception: super::Interception::Redirect,
-        tunnel_ports: None,
+        tunnel_ports: super::TunnelPorts::All,
         socket: reader.text_with_default("INPOD_UDS").into(),
         port_reuse: reader.select_by_bool(
             "INPOD_PORT_REUSE",

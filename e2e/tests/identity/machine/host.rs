@@ -56,6 +56,17 @@ fn keeps_its_firewall(machine: &mut Machine) -> Result<()> {
     ensure!(shell("nft list ruleset")?.contains("tcp dport 15008 fib daddr type local counter"));
 
     let apply = machine.unit("ExecStartPre")?;
+
+    // A reload removes the rules. A tunnel that opens meanwhile must not outlast an `apply` without the settings.
+    let without_settings = apply.trim_start_matches('+');
+    shell(&format!("TUNNEL_PORTS='*' {without_settings}"))?;
+    eventually("a tunnel", HANG_TIMEOUT, || {
+        echo("shop/client", own(PRIVATE))
+    })?;
+    let report = shell(without_settings)?;
+    ensure!(report.contains("so that port is closed"), "{report}");
+    ensure!(echo("shop/client", own(PRIVATE)).is_err());
+
     let report = shell(&format!(
         "TUNNEL_PORTS={ECHO} {}",
         apply.trim_start_matches('+')

@@ -129,12 +129,9 @@ fn mangle_table(options: &MachineOptions) -> Table {
     prerouting.extend(assign_socket());
     if options.tunnels == Tunnels::Dropped {
         let hbone = Match::DestinationPort(Transport::Tcp, CmpOp::Eq, INBOUND_HBONE_PORT);
-        let matches = [
-            Match::NewConnection,
-            Match::FromNetwork,
-            hbone,
-            Match::LocalDestination,
-        ];
+
+        // Open tunnels too: one that began while a firewall reload had removed this rule would carry new connections.
+        let matches = [Match::FromNetwork, hbone, Match::LocalDestination];
         prerouting.push(rule(matches, Action::Drop));
     }
     prerouting.extend(options.inbound.rules(Match::SourceRange));

@@ -27,6 +27,7 @@ use spiffe::SpiffeId;
 use tokio::io::AsyncWriteExt;
 use tokio::net::TcpStream;
 
+use crate::config::TunnelPorts;
 use crate::config::{AppTunnel, Baggage};
 use crate::failure::Failure;
 use crate::limits::ConnectionPermit;
@@ -234,8 +235,9 @@ impl InboundContext {
         let hop = route::next_hop(&store, &workload, local_ip, network, proxy_ports, authority)
             .map_err(reject)?;
         let port = hop.destination.port();
-        let open_ports = pod.shared.settings.inpod.tunnel_ports.as_ref();
-        if open_ports.is_some_and(|ports| !ports.contains(&port)) {
+        if let TunnelPorts::Only(open) = &pod.shared.settings.inpod.tunnel_ports
+            && !open.contains(&port)
+        {
             return Err(reject(route::InboundRouteError::ClosedPort(port)));
         }
 
