@@ -49,6 +49,7 @@ pub mod proxy;
 pub mod quota;
 mod request;
 pub mod request_history;
+pub mod revoked;
 pub mod state;
 mod tcp;
 pub mod telemetry;

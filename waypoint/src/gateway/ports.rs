@@ -6,6 +6,7 @@ use std::pin::pin;
 use std::sync::Arc;
 use std::time::Duration;
 
+use l7_rules::gateway::Listeners;
 use ops::admin::Routes;
 use ops::health::ReadyHandle;
 use ops::shutdown::{self, Shutdown};
@@ -38,7 +39,7 @@ const UNBOUND_PORTS: (&str, &str) = (
 
 /// Serves the listeners until the drain starts, then waits for the open connections.
 ///
-/// `ready` is set once the gateway is configured and has bound its ports. It stays set, so that a later failure of one
+/// `ready` is set once the gateway is configured and has bound its own ports. It stays set, so that a later failure of one
 /// port does not take the others out of service.
 pub async fn serve(gateway: Arc<Gateway>, ready: ReadyHandle) {
     let (proxy, metrics) = (&gateway.proxy, &gateway.metrics);
@@ -76,7 +77,22 @@ pub async fn serve(gateway: Arc<Gateway>, ready: ReadyHandle) {
         unbound.set((wanted.len() - ports.open.len()) as f64);
         let is_bound = |port: &Port| is_reserved(*port) || ports.open.contains_key(port);
         let all_bound = wanted.iter().all(is_bound);
-        if !is_ready && all_bound && listeners.is_some() && proxy.state.read().settings.is_some() {
+
+        // Another namespace's port that cannot be bound must not keep the other sites from being served.
+        let can_serve = |listeners: &Listeners| {
+            let tcp = listeners.ports().flat_map(|port| port.listeners());
+            let own = tcp
+                .chain(listeners.udp_listeners())
+                .filter(|listener| ["", &proxy.local.namespace].contains(&listener.namespace()));
+            let mut own_ports = own
+                .map(|listener| Port::of(listener))
+                .filter(|port| wanted.contains(port));
+            all_bound || !ports.open.is_empty() && own_ports.all(|port| is_bound(&port))
+        };
+        if !is_ready
+            && listeners.as_deref().is_some_and(can_serve)
+            && proxy.state.read().settings.is_some()
+        {
             is_ready = true;
             ready.ready();
         }

@@ -7,7 +7,6 @@
 
 mod client_verifier;
 mod mesh;
-mod revoked;
 
 use std::fmt;
 use std::sync::{Arc, LazyLock};

@@ -15,11 +15,6 @@ struct Share {
     queues: QueueBudget,
 }
 
-/// Empty for a listener of the Gateway itself.
-fn namespace_of(listener: &Listener) -> &str {
-    listener.name.split_once('/').unwrap_or_default().0
-}
-
 impl UdpShares {
     /// Open flows still count towards the queue budgets of `previous`.
     pub(super) fn new<'l>(
@@ -29,7 +24,7 @@ impl UdpShares {
         let mut shares = HashMap::new();
         for listener in listeners {
             let share = shares
-                .entry(namespace_of(listener).into())
+                .entry(listener.namespace().into())
                 .or_insert_with(|| Share {
                     listeners: 0,
                     queues: previous.queues(listener),
@@ -40,13 +35,13 @@ impl UdpShares {
     }
 
     pub(super) fn queues(&self, listener: &Listener) -> QueueBudget {
-        let share = self.0.get(namespace_of(listener));
+        let share = self.0.get(listener.namespace());
         share.map(|share| share.queues.clone()).unwrap_or_default()
     }
 
     /// A listener's part of `total` flows.
     pub(super) fn flows(&self, listener: &Listener, total: usize) -> usize {
-        let share = self.0.get(namespace_of(listener));
+        let share = self.0.get(listener.namespace());
         share
             .map_or(0, |share| total / self.0.len() / share.listeners)
             .max(1)

@@ -3,7 +3,7 @@
 
 mod fixture;
 mod manifests;
-mod pki;
+pub(crate) mod pki;
 
 mod backends;
 mod envoy;

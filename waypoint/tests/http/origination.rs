@@ -531,3 +531,31 @@ async fn a_subject_alt_name_may_be_any_uri() {
         assert_eq!(env.get(vip, "/").await.status, status, "{uri}");
     }
 }
+
+#[tokio::test]
+async fn a_server_that_its_cas_list_revokes_is_refused() {
+    for (listed, expected) in [(7, 503), (8, 200)] {
+        let ca = ExternalCa::new();
+        let list = crate::gateway::pki::revocation_list(&ca.issuer, listed.into());
+        ca.write("ca.crt", &ca.root);
+        ca.write("ca.crl", &list);
+        let mounted = Tls {
+            authorities: ca.file("ca.crt"),
+            ..ca.tls()
+        };
+        let inline = Tls {
+            given_authorities: ca.root.clone() + &list,
+            ..ca.tls()
+        };
+
+        let mut params = CertificateParams::new([SERVER_NAME.to_owned()]).unwrap();
+        params.serial_number = Some(7.into());
+        let server = start_https_server(ca.acceptor_for(&params, false)).await;
+        let mut env = TestEnv::new().await;
+        let vip = env.add_service("far", &[server]);
+        for tls in [mounted, inline] {
+            env.serve_with_policy("far", Protocol::Http1, vec![], policy(tls));
+            assert_eq!(env.get(vip, "/").await.status, expected);
+        }
+    }
+}

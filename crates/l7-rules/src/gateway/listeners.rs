@@ -218,6 +218,11 @@ impl ListenerPort {
 }
 
 impl Listener {
+    /// The namespace of its ListenerSet or Istio Gateway. Empty for a listener of the Gateway itself.
+    pub fn namespace(&self) -> &str {
+        self.name.split_once('/').unwrap_or_default().0
+    }
+
     fn compile(wire: &wire::Listener, policies: Policies) -> Result<Self, String> {
         let port = |field: &str, number: u32| match u16::try_from(number) {
             Ok(0) | Err(_) => Err(format!("{field} {number} is not a port")),

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use l7_proxy::legacy_chain::{Chain, Peer, has_signed, parse};
+use l7_proxy::revoked::RevokedCertificates;
 use proto::waypoint::ClientValidation;
 use proto::waypoint::client_validation::Mode;
 use rustls::client::danger::HandshakeSignatureValid;
@@ -18,7 +19,6 @@ use rustls::{
 };
 use x509_parser::prelude::{GeneralName, X509Certificate};
 
-use super::revoked::RevokedCertificates;
 use crate::gateway::secret::{covers, parse_certificates};
 
 #[derive(Debug)]
@@ -93,7 +93,7 @@ impl ClientVerifier {
             chains.verify_client_cert(leaf, intermediates, now)?;
         }
 
-        if self.is_revoked(&chain) {
+        if self.revoked.revokes(&chain, &self.authorities) {
             return Err(CertificateError::Revoked.into());
         }
 
@@ -101,18 +101,6 @@ impl ClientVerifier {
             return Ok(());
         }
         Err(CertificateError::NotValidForName.into())
-    }
-
-    /// Whether a list names a presented certificate, or a configured CA that has issued one. A client need not send that CA.
-    fn is_revoked(&self, chain: &Chain<'_>) -> bool {
-        let presented = || std::iter::once(&chain.leaf).chain(&chain.intermediates);
-        let mut issuers = self.authorities.iter().flat_map(parse).filter(|authority| {
-            presented()
-                .any(|certificate| certificate.issuer().as_raw() == authority.subject().as_raw())
-        });
-        !self.revoked.is_empty()
-            && (presented().any(|certificate| self.revoked.contains(certificate))
-                || issuers.any(|authority| self.revoked.contains(&authority)))
     }
 }
 

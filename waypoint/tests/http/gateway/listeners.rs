@@ -85,6 +85,19 @@ async fn a_port_that_cannot_be_bound_is_reported_and_retried() {
 }
 
 #[tokio::test]
+async fn another_namespaces_unbound_port_does_not_delay_readiness() {
+    let mut gw = TestGateway::new().await;
+    let _occupant = TcpListener::bind((gw.address, OTHER_PORT)).await.unwrap();
+    gw.application("app", &["a"]).await;
+    let listeners = [("a", PORT), ("tenant/set/b", OTHER_PORT)];
+    let listeners = listeners.map(|(name, port)| listener(name, Kind::Http, port, ""));
+    gw.push(GATEWAY_TYPE_URL, "shop/wp", &gateway(listeners.into()));
+
+    until(|| gw.readiness.pending().is_empty()).await;
+    assert!(gw.problems().concat().contains("Address already in use"));
+}
+
+#[tokio::test]
 async fn an_undecodable_resource_fails_closed_in_its_own_scope() {
     let mut gw = TestGateway::new().await;
     gw.application("a", &["a"]).await;

@@ -50,21 +50,7 @@ impl Ca {
     pub(super) fn revoke(&self, revoked: &GatewaySecret) -> String {
         let certificate = der(&revoked.chain);
         let (_, certificate) = x509_parser::parse_x509_certificate(&certificate).unwrap();
-        let day = rcgen::date_time_ymd(2020, 1, 1);
-        let list = rcgen::CertificateRevocationListParams {
-            this_update: day,
-            next_update: rcgen::date_time_ymd(2020, 1, 2),
-            crl_number: 1.into(),
-            issuing_distribution_point: None,
-            revoked_certs: vec![rcgen::RevokedCertParams {
-                serial_number: certificate.raw_serial().to_vec().into(),
-                revocation_time: day,
-                reason_code: None,
-                invalidity_date: None,
-            }],
-            key_identifier_method: rcgen::KeyIdMethod::Sha256,
-        };
-        list.signed_by(&self.issuer).unwrap().pem().unwrap()
+        revocation_list(&self.issuer, certificate.raw_serial().to_vec().into())
     }
 
     pub(super) fn roots(&self) -> RootCertStore {
@@ -103,4 +89,26 @@ pub(super) fn der(pem: &str) -> CertificateDer<'static> {
 
 pub(super) fn key(secret: &GatewaySecret) -> PrivateKeyDer<'static> {
     PrivateKeyDer::from_pem_slice(secret.key.as_bytes()).unwrap()
+}
+
+/// An outdated list with one serial number, as PEM.
+pub(crate) fn revocation_list(
+    issuer: &Issuer<'_, KeyPair>,
+    serial_number: rcgen::SerialNumber,
+) -> String {
+    let day = rcgen::date_time_ymd(2020, 1, 1);
+    let list = rcgen::CertificateRevocationListParams {
+        this_update: day,
+        next_update: rcgen::date_time_ymd(2020, 1, 2),
+        crl_number: 1.into(),
+        issuing_distribution_point: None,
+        revoked_certs: vec![rcgen::RevokedCertParams {
+            serial_number,
+            revocation_time: day,
+            reason_code: None,
+            invalidity_date: None,
+        }],
+        key_identifier_method: rcgen::KeyIdMethod::Sha256,
+    };
+    list.signed_by(issuer).unwrap().pem().unwrap()
 }

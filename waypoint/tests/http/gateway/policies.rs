@@ -266,7 +266,12 @@ spec:
         "server-cacert",
         json!({"ca.crt": ca.pem, "ca.crl": ca.revoke(&revoked)}),
     );
+    let in_bundle = secret(
+        "server-cacert",
+        json!({"ca.crt": ca.pem.clone() + &ca.revoke(&revoked)}),
+    );
     for (case, manifests, expected) in [
+        ("in the bundle", vec![&in_bundle], [true, false]),
         ("no list", vec![&authority], [true, true]),
         ("beside the CA", vec![&beside_ca], [true, false]),
         (

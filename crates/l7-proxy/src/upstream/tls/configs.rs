@@ -21,6 +21,7 @@ use zeroize::Zeroizing;
 
 use super::verifier::{AnyServer, SanVerifier};
 use crate::client_key::certified_key;
+use crate::revoked::RevokedCertificates;
 
 /// How long a loaded configuration and a load failure are cached.
 const CACHE_TTL: Duration = Duration::from_secs(30);
@@ -112,7 +113,7 @@ impl TlsConfigCache {
 impl FileContents {
     fn read(tls: &TlsSettings) -> Result<Self, String> {
         let ca = match &tls.ca {
-            CaSource::File(path) => Some(read_file(path)),
+            CaSource::File(path) => Some(read_authorities(path)),
             CaSource::System | CaSource::Inline(_) | CaSource::Unverified => None,
         };
         let client_cert = tls.client_cert.as_ref().map(|client_cert| {
@@ -142,6 +143,31 @@ impl FileContents {
         bytes.copy_from_slice(digest.finish().as_ref());
         bytes
     }
+}
+
+/// Reads CA certificates. If they are those of a mounted Secret, its revocation lists follow.
+fn read_authorities(path: &str) -> Result<Vec<u8>, String> {
+    let mut pem = read_file(path)?;
+    let beside = path
+        .strip_suffix("/ca.crt")
+        .map(|directory| format!("{directory}/ca.crl"));
+    let Some(path) = beside.filter(|path| std::fs::exists(path).unwrap_or(true)) else {
+        return Ok(pem);
+    };
+
+    let lists = read_file(&path)?;
+    if !lists.is_empty() && parse_revoked(&lists)?.is_empty() {
+        return Err(format!("file {path}: no revocation list in PEM found"));
+    }
+    pem.push(b'\n');
+    pem.extend(lists);
+    Ok(pem)
+}
+
+/// Discards the parser's error, which may quote the input.
+fn parse_revoked(pem: &[u8]) -> Result<RevokedCertificates, String> {
+    RevokedCertificates::parse(&String::from_utf8_lossy(pem))
+        .map_err(|_| "the revocation list of its CA is invalid".to_owned())
 }
 
 /// Reads a small regular file. Rejects FIFOs and devices, which could block or never end.
@@ -184,7 +210,12 @@ fn build(tls: &TlsSettings, contents: &FileContents) -> Result<ClientConfig, Str
     } else if tls.names.is_empty() && ca_certs.is_empty() {
         builder.with_root_certificates(roots)
     } else {
-        let verifier = SanVerifier::new(roots, ca_certs, Arc::clone(&tls.names), provider)?;
+        let revoked = match &tls.ca {
+            CaSource::Inline(pem) => parse_revoked(pem.as_bytes())?,
+            _ => parse_revoked(contents.ca.as_deref().unwrap_or_default())?,
+        };
+        let verifier =
+            SanVerifier::new(roots, ca_certs, revoked, Arc::clone(&tls.names), provider)?;
         builder
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))

@@ -15,12 +15,14 @@ use rustls::server::ParsedCertificate;
 use rustls::{CertificateError, DigitallySignedStruct, Error, RootCertStore, SignatureScheme};
 
 use crate::legacy_chain::{Chain, Peer, parse};
+use crate::revoked::RevokedCertificates;
 
 #[derive(Debug)]
 pub(super) struct SanVerifier {
     roots: Arc<RootCertStore>,
     /// The configured CA certificates.
     ca_certs: Vec<CertificateDer<'static>>,
+    revoked: RevokedCertificates,
     names: Arc<[SubjectAltName]>,
     provider: Arc<CryptoProvider>,
     signatures: Arc<WebPkiServerVerifier>,
@@ -34,6 +36,7 @@ impl SanVerifier {
     pub(super) fn new(
         roots: Arc<RootCertStore>,
         ca_certs: Vec<CertificateDer<'static>>,
+        revoked: RevokedCertificates,
         names: Arc<[SubjectAltName]>,
         provider: Arc<CryptoProvider>,
     ) -> Result<Self, String> {
@@ -43,6 +46,7 @@ impl SanVerifier {
             signatures: signatures.build().map_err(|error| error.to_string())?,
             roots,
             ca_certs,
+            revoked,
             names,
             provider,
         })
@@ -66,6 +70,13 @@ impl ServerCertVerifier for SanVerifier {
             now,
             self.provider.signature_verification_algorithms.all,
         );
+        let chain = || {
+            Ok::<_, Error>(Chain {
+                peer: Peer::Server,
+                leaf: parse(end_entity)?,
+                intermediates: intermediates.iter().flat_map(parse).collect(),
+            })
+        };
         match verified {
             // webpki checks the validity period before it rejects a CA certificate. rustls has no variant for this
             // error.
@@ -73,11 +84,7 @@ impl ServerCertVerifier for SanVerifier {
                 if error.to_string() == "CaUsedAsEndEntity"
                     && self.ca_certs.iter().any(|ca| ca == end_entity) => {}
             Err(error) => {
-                let chain = Chain {
-                    peer: Peer::Server,
-                    leaf: parse(end_entity)?,
-                    intermediates: intermediates.iter().flat_map(parse).collect(),
-                };
+                let chain = chain()?;
                 if !chain.is_legacy() || self.ca_certs.is_empty() {
                     return Err(error);
                 }
@@ -90,6 +97,11 @@ impl ServerCertVerifier for SanVerifier {
             }
             Ok(()) => {}
         }
+
+        if !self.revoked.is_empty() && self.revoked.revokes(&chain()?, &self.ca_certs) {
+            return Err(CertificateError::Revoked.into());
+        }
+
         if self.names.is_empty() {
             return verify_server_name(&parsed, server_name)
                 .map(|()| ServerCertVerified::assertion());

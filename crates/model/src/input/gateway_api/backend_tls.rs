@@ -262,7 +262,7 @@ fn parse_ca_certs(
     CaCerts::ConfigMaps(references.collect())
 }
 
-/// Returns the PEM CA certificates of a ConfigMap, and then its revocation lists, which apply to a gateway's clients.
+/// Returns the PEM CA certificates of a ConfigMap, and then its revocation lists.
 ///
 /// # Errors
 /// The certificates are missing, too large or invalid.
@@ -271,6 +271,17 @@ pub fn certificates(map: &kinds::ConfigMap) -> Result<String, String> {
     let Some(pem) = data.and_then(|data| data.get(CA_CERT_KEY)) else {
         return Err(format!("it has no key {CA_CERT_KEY}"));
     };
+
+    // kubectl puts a file in DER there.
+    if map
+        .binary_data
+        .as_ref()
+        .is_some_and(|data| data.contains_key(CRL_KEY))
+    {
+        return Err(format!(
+            "its {CRL_KEY} is binary, not a revocation list in PEM"
+        ));
+    }
     let lists = data
         .and_then(|data| data.get(CRL_KEY))
         .map(|pem| check_revocation_lists(pem));
@@ -291,7 +302,7 @@ pub(crate) fn check_revocation_lists(pem: &str) -> Result<String, String> {
         .ok_or_else(|| format!("its {CRL_KEY} is not a revocation list in PEM"))
 }
 
-/// Validates CA certificates in PEM.
+/// Validates CA certificates in PEM. As in Envoy, the file may hold revocation lists too.
 pub(crate) fn check_certificates(pem: &str) -> Result<String, String> {
     if pem.len() > MAX_CA_BYTES {
         return Err(format!(
@@ -307,8 +318,17 @@ pub(crate) fn check_certificates(pem: &str) -> Result<String, String> {
             format!("certificate {count} of its {CA_CERT_KEY} can't be used: {error}")
         })?;
     }
-    match roots.len() {
-        0 => Err(format!("its {CA_CERT_KEY} holds no certificate")),
-        _ => Ok(pem_files::encode_certificates(&certificates)),
+    if roots.is_empty() {
+        return Err(format!("its {CA_CERT_KEY} holds no certificate"));
     }
+
+    let mut text = pem_files::encode_certificates(&certificates);
+    if pem
+        .lines()
+        .any(|line| line.contains(pem_files::CRL_HEADER) && !line.trim_start().starts_with('#'))
+    {
+        text += &pem_files::revocation_lists(pem)
+            .ok_or_else(|| format!("its {CA_CERT_KEY} holds an invalid revocation list"))?;
+    }
+    Ok(text)
 }

@@ -1,22 +1,27 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The certificates that the revocation lists of a listener name.
+//! The certificates that the revocation lists of a listener or a backend name.
 //!
-//! The lists come from the listener's owner together with its CA certificates, so their signatures and dates are not
+//! The lists come together with the CA certificates, so their signatures and dates are not
 //! checked: an outdated list still revokes, and a CA without a list has revoked nothing.
 
 use std::collections::{HashMap, HashSet};
 
-use rustls::pki_types::CertificateRevocationListDer;
 use rustls::pki_types::pem::PemObject as _;
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 use x509_parser::prelude::{X509Certificate, X509Name};
+
+use crate::legacy_chain::{Chain, parse};
 
 /// Serial numbers, by [`issuer_key`].
 #[derive(Debug, Default)]
-pub(super) struct RevokedCertificates(HashMap<String, HashSet<Vec<u8>>>);
+pub struct RevokedCertificates(HashMap<String, HashSet<Vec<u8>>>);
 
 impl RevokedCertificates {
     /// Reads the lists of a PEM text, and skips its other blocks.
-    pub(super) fn parse(pem: &str) -> Result<Self, String> {
+    ///
+    /// # Errors
+    /// A list is invalid.
+    pub fn parse(pem: &str) -> Result<Self, String> {
         let mut revoked = Self::default();
         for der in CertificateRevocationListDer::pem_slice_iter(pem.as_bytes()) {
             let der = der.map_err(|error| error.to_string())?;
@@ -33,11 +38,23 @@ impl RevokedCertificates {
         Ok(revoked)
     }
 
-    pub(super) fn is_empty(&self) -> bool {
+    pub fn is_empty(&self) -> bool {
         self.0.is_empty()
     }
 
-    pub(super) fn contains(&self, certificate: &X509Certificate<'_>) -> bool {
+    /// Whether a list names a presented certificate, or a configured CA that has issued one. A peer need not send that CA.
+    pub fn revokes(&self, chain: &Chain<'_>, authorities: &[CertificateDer<'_>]) -> bool {
+        let presented = || std::iter::once(&chain.leaf).chain(&chain.intermediates);
+        let mut issuers = authorities.iter().flat_map(parse).filter(|authority| {
+            presented()
+                .any(|certificate| certificate.issuer().as_raw() == authority.subject().as_raw())
+        });
+        !self.is_empty()
+            && (presented().any(|certificate| self.contains(certificate))
+                || issuers.any(|authority| self.contains(&authority)))
+    }
+
+    fn contains(&self, certificate: &X509Certificate<'_>) -> bool {
         let serials = self.0.get(&issuer_key(certificate.issuer()));
         serials.is_some_and(|serials| serials.contains(&certificate.serial.to_bytes_be()))
     }
