@@ -168,9 +168,13 @@ pub enum RouteError {
     /// Endpoints lead from one cluster IP to the next without reaching a workload.
     #[error("endpoint {0} is a cluster IP whose endpoints are cluster IPs again")]
     EndpointLoop(SocketAddr),
-    /// The on-demand lookup of a declared endpoint's address failed, or the destination of tunnelled UDP has been deleted.
+    /// The on-demand lookup of a declared endpoint's address failed.
     #[error("the owner of endpoint {endpoint} is unknown: {cause}")]
     UnknownOwner { endpoint: SocketAddr, cause: String },
+    #[error(
+        "{0} leads to a pod or Service that took UDP in tunnels and is deleted, so it gets no plaintext"
+    )]
+    DeletedUdpServer(SocketAddr),
     #[error("service {service} cannot take the connection: {reason}")]
     NoEndpoint {
         service: NamespacedHostname,

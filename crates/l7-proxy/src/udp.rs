@@ -305,6 +305,14 @@ fn endpoints<'s>(
                 .service_by_vip(&own.network, endpoint.address.ip(), None)
                 .is_none()
     });
+
+    // As from a pod, a flow is in plaintext only while no endpoint that takes a tunnel is ready.
+    if endpoints
+        .iter()
+        .any(|endpoint| endpoint.is_eligible && endpoint.workload.udp_tunnel)
+    {
+        endpoints.retain(|endpoint| endpoint.workload.udp_tunnel);
+    }
     endpoints
 }
 

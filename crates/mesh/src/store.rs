@@ -226,6 +226,11 @@ impl Store {
         self.withdrawn.contains(address)
     }
 
+    /// All such addresses.
+    pub fn withdrawn(&self) -> impl Iterator<Item = IpAddr> {
+        self.withdrawn.iter()
+    }
+
     /// A workload by its own host name.
     pub fn workload_by_hostname(&self, namespace: &str, hostname: &str) -> Option<&Arc<Workload>> {
         self.workloads.by_hostname(namespace, hostname)

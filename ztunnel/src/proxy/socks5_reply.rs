@@ -95,6 +95,7 @@ impl Reply {
             | RouteError::NoHopEndpoint { .. }
             | RouteError::NoAddress(_)
             | RouteError::EndpointLoop(_)
+            | RouteError::DeletedUdpServer(_)
             | RouteError::UnknownOwner { .. }
             | RouteError::UnresolvedHost { .. } => Self::HostUnreachable,
         }

@@ -73,7 +73,7 @@ impl UdpInput<'_> {
             if is_deleted_service
                 || self.is_deleted_pod(store, destination.ip(), route.workload.as_deref())
             {
-                return Err(self.deleted());
+                return Err(RouteError::DeletedUdpServer(destination));
             }
             return Ok(route);
         };
@@ -97,9 +97,17 @@ impl UdpInput<'_> {
         let (deleted, live): (Vec<_>, Vec<_>) = eligible.partition(|endpoint| {
             self.is_deleted_pod(store, endpoint.address.ip(), Some(endpoint.workload))
         });
-        if !deleted.is_empty() {
-            let picked =
-                udp::pick(live, service, source, self.client).ok_or_else(|| self.deleted())?;
+
+        // The node may still have the client's last endpoint, in its connection tracking or from a slice that names the pod.
+        let has_opted_out = |endpoint: &udp::UdpEndpoint<'_>| {
+            (self.was_tunnelled)(SocketAddr::new(endpoint.address.ip(), ANY_PORT))
+        };
+        let has_lost_endpoint = || {
+            !live.is_empty() && (self.was_tunnelled)(destination) && !live.iter().any(has_opted_out)
+        };
+        if !deleted.is_empty() || has_lost_endpoint() {
+            let picked = udp::pick(live, service, source, self.client)
+                .ok_or(RouteError::DeletedUdpServer(destination))?;
             route.workload = Some(Arc::clone(picked.workload));
             route.relay_to = Some(picked.address);
         } else if live.is_empty() {
@@ -115,7 +123,7 @@ impl UdpInput<'_> {
                 });
             }
             if (self.was_tunnelled)(destination) {
-                return Err(self.deleted());
+                return Err(RouteError::DeletedUdpServer(destination));
             }
         }
         Ok(route)
@@ -128,13 +136,6 @@ impl UdpInput<'_> {
         };
         !owner.is_some_and(is_live)
             && (store.is_withdrawn(ip) || (self.was_tunnelled)(SocketAddr::new(ip, ANY_PORT)))
-    }
-
-    fn deleted(&self) -> RouteError {
-        RouteError::UnknownOwner {
-            endpoint: self.destination,
-            cause: "it took tunnels until recently, so it gets no plaintext".to_owned(),
-        }
     }
 
     /// The flow that the client's NetworkPolicies must allow. Where the node picks the endpoint, one allowed endpoint is enough

@@ -4,6 +4,7 @@
 //! A terminating pod leaves the mesh before its address is removed, and an EndpointSlice may list it for longer. It
 //! would then look like an endpoint outside the mesh, and a flow that has no handshake would go on in plaintext.
 
+use std::collections::VecDeque;
 use std::net::IpAddr;
 use std::sync::Arc;
 
@@ -12,12 +13,17 @@ use foldhash::HashMap;
 use super::workloads::WorkloadIndex;
 use crate::workload::{HealthStatus, Workload};
 
+/// Beyond it, the oldest is forgotten.
+const MAX_UNLISTED: usize = 256;
+
 #[derive(Debug, Default)]
 pub(super) struct WithdrawnAddresses {
-    /// Each with its pod. There are at most as many as workloads have addresses.
+    /// Each with its pod. There are at most as many as workloads have addresses, and the unlisted ones.
     pods: HashMap<IpAddr, Arc<Workload>>,
     /// How many declared endpoints list each address. The workload index omits those of EndpointSlices.
     listed: HashMap<IpAddr, usize>,
+    /// Those that have lost their last listing. It returns if a Service or its slice is recreated.
+    unlisted: VecDeque<IpAddr>,
 }
 
 impl WithdrawnAddresses {
@@ -41,6 +47,10 @@ impl WithdrawnAddresses {
                 *count -= 1;
                 if *count == 0 {
                     self.listed.remove(ip);
+                    if self.pods.contains_key(ip) {
+                        self.unlisted.push_front(*ip);
+                        self.unlisted.truncate(MAX_UNLISTED);
+                    }
                 }
             }
         }
@@ -55,12 +65,18 @@ impl WithdrawnAddresses {
                         && owner.status != HealthStatus::Healthy
                         && !owner.udp_tunnel
                 }
-                None => self.listed.contains_key(ip),
+                None => self.listed.contains_key(ip) || self.unlisted.contains(ip),
             }
         });
+        self.unlisted
+            .retain(|ip| self.pods.contains_key(ip) && !self.listed.contains_key(ip));
     }
 
     pub(super) fn contains(&self, ip: IpAddr) -> bool {
-        self.pods.contains_key(&ip)
+        self.pods.contains_key(&ip) && !self.unlisted.contains(&ip)
+    }
+
+    pub(super) fn iter(&self) -> impl Iterator<Item = IpAddr> {
+        self.pods.keys().copied().filter(|ip| self.contains(*ip))
     }
 }

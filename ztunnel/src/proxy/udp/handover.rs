@@ -95,7 +95,16 @@ pub(super) async fn run(
             .iter()
             .filter_map(|flow| export(flow))
             .collect();
-        list.tunnelled = tunnelled.recent().iter().map(ToString::to_string).collect();
+
+        // The successor's store has not seen these pods. The client's own addresses come last, so a limit drops them last.
+        let withdrawn = Vec::from_iter(dispatcher.pod.shared.mesh.read().withdrawn());
+        let withdrawn = withdrawn
+            .into_iter()
+            .map(|ip| (ip, crate::route::udp::ANY_PORT).into());
+        list.tunnelled = withdrawn
+            .chain(tunnelled.recent())
+            .map(|address| address.to_string())
+            .collect();
 
         // An error means the same as the end of the channel.
         if successor.write_all(&list.encode_to_vec()).await.is_ok()

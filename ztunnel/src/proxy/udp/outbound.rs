@@ -185,8 +185,11 @@ impl<'a> OutboundFlow<'a> {
             return true;
         }
 
+        // Routing a relayed flow also keeps the deleted pod in the client's history.
         let store = shared.mesh.read();
-        std::mem::replace(checked_generation, store.generation()) == store.generation()
+        let is_unchanged =
+            std::mem::replace(checked_generation, store.generation()) == store.generation();
+        is_unchanged && self.route.relay_to.is_none()
             || with_input(&self.source, self.entry, |input| input.route(&store)).is_ok_and(
                 |route| {
                     route.endpoint == self.route.endpoint && route.relay_to == self.route.relay_to

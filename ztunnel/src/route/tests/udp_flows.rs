@@ -79,8 +79,8 @@ fn plaintext_target(mesh: &Mesh, destination: &str, history: &[&str]) -> Option<
 fn listed(address: &str) -> Workload {
     Workload {
         uid: format!("c1/discovery.k8s.io/EndpointSlice/shop/cart/{address}").into(),
+        network_mode: NetworkMode::HostNetwork,
         ..endpoint_of(plain(pod("listed", &[address])), SERVICE, &[(53, 5353)])
-            .with_template(|t| t.network_mode = mesh::workload::NetworkMode::HostNetwork)
     }
 }
 
@@ -118,6 +118,9 @@ fn a_slice_that_lists_a_deleted_pod_leads_only_to_its_other_endpoints() {
 
     mesh.0.remove(&deleted.uid);
     assert_eq!(target(&mesh), None);
+    mesh.0.remove(&listed("10.0.0.2").uid);
+    mesh.0.upsert_workload(listed("10.0.0.2"));
+    assert_eq!(target(&mesh), None, "after the slice is recreated");
     mesh.0.upsert_workload(listed("192.0.2.7"));
     assert_eq!(target(&mesh).unwrap(), "192.0.2.7:5353");
     mesh.0
@@ -140,5 +143,18 @@ fn a_clients_history_covers_all_ports_of_a_pod_but_one_of_a_service() {
             is_refused,
             "{destination}"
         );
+    }
+}
+
+#[test]
+fn the_node_does_not_pick_for_a_client_that_has_lost_its_endpoint() {
+    let outside = server("b", "10.0.0.3").with_template(|t| t.udp_tunnel = false);
+    let mesh = Mesh::new([outside]).with(service(SERVICE, "10.96.0.1", &[(53, 5353)]));
+    for (last_endpoint, expected) in [
+        ("10.0.0.2:0", "10.0.0.3:5353"),
+        ("10.0.0.3:0", "10.96.0.1:53"),
+    ] {
+        let target = plaintext_target(&mesh, "10.96.0.1:53", &["10.96.0.1:53", last_endpoint]);
+        assert_eq!(target.unwrap(), expected);
     }
 }
