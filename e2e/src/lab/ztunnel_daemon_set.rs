@@ -68,6 +68,12 @@ pub(super) async fn wait_available(admin: &Admin) -> Result<()> {
         let current: DaemonSet = serde_json::from_value(admin.get(&object).await?)?;
         let status = current.status.unwrap_or_default();
         if status.number_available == Some(status.desired_number_scheduled) {
+            // A timer that the controller set just before may still be pending, and nothing shows when it has fired.
+            let seconds = current
+                .spec
+                .and_then(|spec| spec.min_ready_seconds)
+                .unwrap_or_default();
+            tokio::time::sleep(Duration::from_secs(u64::from(seconds.unsigned_abs()) + 1)).await;
             return Ok(());
         }
         tokio::time::sleep(POLL_INTERVAL).await;
