@@ -217,9 +217,8 @@ pub(crate) fn resolve_vips(
 
         // Clients have resolved a host to this address. Proxies that know no creation times must not get a second claim.
         let allocated = state.workloads.entries.by_allocated_address().get(ip);
-        if let Some((created, owner)) = allocated.first()
+        if let Some((_, owner)) = allocated.first()
             && owner.namespace != name.namespace
-            && *created <= entry.created
         {
             resolved.conflicts.push(format!(
                 "{ip} is allocated to ServiceEntry {owner}: connections to it go there"

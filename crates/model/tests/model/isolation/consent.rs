@@ -257,12 +257,12 @@ fn a_network_gateway_counts_only_in_a_listed_namespace() {
 }
 
 #[test]
-fn an_allocated_address_is_not_sent_for_a_newer_entry() {
+fn an_allocated_address_is_not_sent_even_for_an_older_entry() {
     let cluster = Cluster::of(
         "
 apiVersion: networking.istio.io/v1
 kind: ServiceEntry
-metadata: {name: pay, namespace: shop}
+metadata: {name: pay, namespace: shop, creationTimestamp: '2026-01-01T00:00:00Z'}
 spec: {hosts: [pay.example], resolution: DNS, ports: [{name: http, number: 80}]}
 status: {addresses: [{host: pay.example, value: 240.240.0.1}]}
 ---

@@ -2,8 +2,8 @@
 //! VIP auto-allocation for ServiceEntries without addresses: one IPv4 and one IPv6 address per host.
 //!
 //! Allocated addresses are written to the entry's status and take effect only when read back from there, so they
-//! survive a restart. On a conflict the older entry wins, except that a user-specified address wins over an allocated one
-//! of the same namespace. A host that loses its address gets a new one.
+//! survive a restart. A listed address is never allocated, so an entry that lists an allocated one has added it later, whatever
+//! its age. It wins only in the same namespace. Of two allocations, the older entry's wins. A host that loses its address gets a new one.
 //!
 //! Any namespace may use a range until nine tenths of it are taken. From then on, it gets an address only while it has
 //! fewer than are free. No host loses an address for this.
@@ -21,8 +21,8 @@ use crate::object::NamespacedName;
 /// A claim on an address. The claim that sorts first wins.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Claim {
-    created: Option<i64>,
     origin: Origin,
+    created: Option<i64>,
     entry: NamespacedName,
     host: Arc<str>,
 }

@@ -85,8 +85,8 @@ fn explicit_address_beats_allocated_and_older_entry_beats_newer() {
 }
 
 #[test]
-fn a_newer_entry_of_another_namespace_takes_no_allocated_address() {
-    for created in [5, 9] {
+fn an_entry_of_another_namespace_takes_no_allocated_address() {
+    for created in [1, 5, 9] {
         let mut allocator = small_allocator();
         let auto = entry("a", 5, &[], &["240.240.0.1", "2001:2::1"]);
         allocator.claim(&name("a"), &auto);
