@@ -59,13 +59,12 @@ async fn report(state: SharedState, ca: CaContext, client: Option<Client>) -> Pr
     let remotes = join_all(remotes);
     let (uid, remotes) = tokio::join!(cluster_uid(client.as_ref()), remotes);
     let shared = state.index.read().shared_with_waypoints();
-    let waypoint_services = shared
-        .into_iter()
-        .map(|(service, waypoints)| WaypointService {
-            namespace: service.namespace.to_string(),
-            name: service.name.to_string(),
-            waypoints: waypoints.iter().map(ToString::to_string).collect(),
-        });
+    let waypoint_services = shared.into_iter().map(|shared| WaypointService {
+        namespace: shared.service.namespace.to_string(),
+        name: shared.service.name.to_string(),
+        waypoints: shared.waypoints.iter().map(ToString::to_string).collect(),
+        ingress: shared.for_ingress,
+    });
     Probe {
         waypoint_services: waypoint_services.collect(),
         uid,

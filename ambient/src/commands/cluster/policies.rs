@@ -91,6 +91,14 @@ fn by_service(objects: &[Value], services: &[WaypointService]) -> Policies {
         .iter()
         .map(|service| (key(service), BTreeMap::new()))
         .collect();
+    for service in services.iter().filter(|service| service.ingress) {
+        let label = format!("istio.io/ingress-use-waypoint of Service {}", key(service));
+        policies
+            .entry(key(service))
+            .or_default()
+            .insert(label, true.into());
+    }
+
     for value in objects {
         let object: Object<Attachment> = parse_leniently(value);
         for service in services
@@ -155,11 +163,30 @@ mod tests {
     use super::*;
 
     #[test]
+    fn a_waypoint_that_only_one_clusters_ingress_uses_is_named() {
+        let [east, west] = [true, false].map(|ingress| {
+            by_service(
+                &[],
+                &[WaypointService {
+                    ingress,
+                    ..WaypointService::default()
+                }],
+            )
+        });
+        let found = String::from_iter(differences(("east", &east), ("west", &west)));
+        assert!(
+            found.starts_with("istio.io/ingress-use-waypoint"),
+            "{found}"
+        );
+    }
+
+    #[test]
     fn objects_of_a_shared_service_that_differ_or_are_missing_are_named() {
         let services = [WaypointService {
             namespace: "shop".to_owned(),
             name: "web".to_owned(),
             waypoints: vec!["shop/wp".to_owned()],
+            ingress: false,
         }];
         let policy = |name: &str, kind: &str, target: &str, action: &str| {
             let spec = json!({"targetRefs": [{"kind": kind, "name": target}], "action": action});

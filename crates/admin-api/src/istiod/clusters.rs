@@ -89,6 +89,8 @@ pub struct WaypointService {
     pub name: String,
     /// As `namespace/name`.
     pub waypoints: Vec<String>,
+    /// Whether ingress gateways must pass them too.
+    pub ingress: bool,
 }
 
 /// What the control plane can read and reach of a remote cluster.

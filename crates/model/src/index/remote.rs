@@ -103,9 +103,7 @@ impl Index {
     }
 
     /// The Services that this cluster shares and that have waypoints here, each with those.
-    pub fn shared_with_waypoints(
-        &self,
-    ) -> Vec<(crate::NamespacedName, Vec<crate::NamespacedName>)> {
+    pub fn shared_with_waypoints(&self) -> Vec<waypoints::SharedWithWaypoints> {
         waypoints::shared_with_waypoints(&self.state)
     }
 

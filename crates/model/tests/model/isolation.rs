@@ -3,6 +3,7 @@
 
 mod addresses;
 mod budgets;
+mod bypass;
 mod clusters;
 mod consent;
 mod guards;

@@ -61,13 +61,25 @@ impl OwnWaypoint {
     }
 }
 
-/// The Services that this cluster shares and that have waypoints here, each with those.
-pub(super) fn shared_with_waypoints(state: &State) -> Vec<(NamespacedName, Vec<NamespacedName>)> {
+/// A Service that this cluster shares and that has waypoints here.
+#[derive(Debug)]
+pub struct SharedWithWaypoints {
+    pub service: NamespacedName,
+    pub waypoints: Vec<NamespacedName>,
+    /// Whether ingress gateways must pass them too.
+    pub for_ingress: bool,
+}
+
+pub(super) fn shared_with_waypoints(state: &State) -> Vec<SharedWithWaypoints> {
     let shared = state.remote.shared.local_labels().keys();
     let shared = shared.filter(|name| local_sharing(state, name).is_shared());
     let bound = shared.filter_map(|name| {
-        let gateways = OwnWaypoint::of(state, name, state.workloads.services.get(name)?).gateways;
-        (!gateways.is_empty()).then(|| (name.clone(), gateways))
+        let own = OwnWaypoint::of(state, name, state.workloads.services.get(name)?);
+        (!own.gateways.is_empty()).then(|| SharedWithWaypoints {
+            service: name.clone(),
+            waypoints: own.gateways,
+            for_ingress: own.for_ingress,
+        })
     });
     bound.collect()
 }

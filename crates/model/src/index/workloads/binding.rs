@@ -11,6 +11,7 @@ use crate::index::findings::{Findings, add_conditions};
 use crate::index::state::State;
 use crate::input::istio::mesh_config::Visibility;
 use crate::input::kubernetes::pod::Pod;
+use crate::input::kubernetes::service::Service;
 use crate::input::kubernetes::service::{ServicePort, ServiceWaypoint};
 use crate::input::route::ParentKey;
 use crate::input::waypoint::binding::{BindTarget, Binding, DestinationKind, GatewayWithClass};
@@ -133,25 +134,30 @@ pub(crate) fn waypoints_of(
     name: &NamespacedName,
     pod: &Pod,
 ) -> BTreeSet<NamespacedName> {
-    let mut bindings = vec![bind_workload(
+    let services = services_of_pod(state, name, pod).into_iter();
+    waypoints_of_backend(
         state,
-        &WaypointChoice::parse(&pod.labels),
         name,
-    )];
-    for backed in services_of_pod(state, name, pod) {
-        bindings.push(bind_service(
-            state,
-            &backed.service.waypoint,
-            backed.name,
-            Visibility::Public,
-        ));
-    }
+        &pod.labels,
+        services.map(|backed| (backed.name, backed.service)),
+    )
+}
 
-    for (entry_name, entry) in state
-        .workloads
-        .entries
-        .selecting(&name.namespace, &pod.labels)
-    {
+/// The same for any workload, with the Services that it backs.
+pub(crate) fn waypoints_of_backend<'s>(
+    state: &State,
+    name: &NamespacedName,
+    labels: &Labels,
+    services: impl Iterator<Item = (&'s NamespacedName, &'s Service)>,
+) -> BTreeSet<NamespacedName> {
+    let mut bindings = vec![bind_workload(state, &WaypointChoice::parse(labels), name)];
+    bindings.extend(
+        services.map(|(name, service)| {
+            bind_service(state, &service.waypoint, name, Visibility::Public)
+        }),
+    );
+
+    for (entry_name, entry) in state.workloads.entries.selecting(&name.namespace, labels) {
         let visibility = entry_visibility(state, &name.namespace);
         bindings.push(bind_service(state, &entry.waypoint, entry_name, visibility));
     }

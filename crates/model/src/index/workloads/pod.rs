@@ -205,7 +205,7 @@ impl Derivation for PodResource {
         state
             .policy
             .required_waypoints
-            .set(&self.0, stored.required_waypoints, work);
+            .set(Kind::Pod, &self.0, stored.required_waypoints, work);
         state
             .linkerd
             .policies
@@ -261,7 +261,9 @@ fn build_workload(
     } else {
         let services = services_of_pod(state, name, pod);
         if own_gateway.is_none() {
-            shared.required_waypoints = required_waypoints(state, name, pod, &services);
+            let services = services.iter().map(|backed| (backed.name, backed.service));
+            shared.required_waypoints =
+                required_waypoints(state, name, &pod.labels, pod.bypass, services);
         }
         shared.linkerd = linkerd::policy::pod_policies(state, name, pod);
 

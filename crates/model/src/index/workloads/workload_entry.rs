@@ -12,18 +12,20 @@ use super::networks::{missing_gateway, with_network_gateway};
 use super::service_entry::{ByAge, entries_selecting};
 use super::size::{self, Admission};
 use crate::index::derived::{Derived, Resource};
-use crate::index::engine::{AddressIndex, Derivation, LabelIndex, Table};
+use crate::index::engine::{AddressIndex, Derivation, LabelIndex, Table, Work};
 use crate::index::linkerd::workload::complete_external;
 use crate::index::policy::authorization::policy_names;
+use crate::index::policy::bypass::required_waypoints;
 use crate::index::state::{Change, Component, State};
 use crate::input::istio::workload_entry::{self, MachineStatus, WorkloadEntry};
+use crate::input::kubernetes::pod::Tunnel;
 use crate::input::linkerd::external_workload;
 use crate::input::waypoint::WaypointChoice;
 use crate::input::waypoint::binding::{Binding, DestinationKind};
 use crate::input::waypoint::status::waypoint_bound;
 use crate::object::{Labels, NamespacedName, Problem};
 use crate::output::xds::workload::{EndpointInput, EndpointSource};
-use crate::output::xds::{ports, workload};
+use crate::output::xds::{bypass, ports, workload};
 use crate::status::{self, Condition, Verdict};
 
 /// The WorkloadEntries and ExternalWorkloads.
@@ -131,13 +133,14 @@ pub(crate) fn has_workload(state: &State, namespace: &str, selector: &Labels) ->
 struct WorkloadEntryResource(NamespacedName);
 
 impl Derivation for WorkloadEntryResource {
-    type Stored = ();
+    /// The waypoints that it requires.
+    type Stored = Option<Arc<[NamespacedName]>>;
 
     fn object(&self) -> Option<ObjectKey> {
         Some(object_key(&self.0))
     }
 
-    fn derive(&self, state: &State) -> Option<Derived> {
+    fn derive(&self, state: &State) -> Option<Derived<Self::Stored>> {
         let name = &self.0;
         let entry = state.workloads.workload_entries.get(name)?;
         let mut derived = Derived::default();
@@ -150,6 +153,8 @@ impl Derivation for WorkloadEntryResource {
         derived.resources = vec![Resource::workload(message)];
         if admission == Admission::Refused {
             derived.resources.push(size::denial(state, &object()));
+        } else {
+            derived.stored = waypoints_required_by(state, name, entry);
         }
 
         let waypoint = bind_entry(state, name, entry);
@@ -177,6 +182,26 @@ impl Derivation for WorkloadEntryResource {
             .extend(conflict.map(|reason| Problem::new(address_field, reason)));
         Some(derived)
     }
+
+    fn store(&self, waypoints: Self::Stored, state: &mut State, work: &mut Work) {
+        state
+            .policy
+            .required_waypoints
+            .set(Kind::WorkloadEntry, &self.0, waypoints, work);
+    }
+}
+
+fn waypoints_required_by(
+    state: &State,
+    name: &NamespacedName,
+    entry: &WorkloadEntry,
+) -> Option<Arc<[NamespacedName]>> {
+    let labels = &entry.endpoint.labels;
+    if entry.tunnel == Tunnel::None || instance_of(state, labels, name).is_some() {
+        return None;
+    }
+    let services = Vec::from_iter(state.workloads.services.selecting(&name.namespace, labels));
+    required_waypoints(state, name, labels, entry.bypass, services.into_iter())
 }
 
 fn machine_health(machine: &MachineStatus) -> Condition {
@@ -237,7 +262,12 @@ fn build_workload(
             for (key, host_ports) in entries_selecting(state, &name.namespace, labels) {
                 services.push((key, ports::entry_at_endpoint(&host_ports, endpoint)));
             }
-            policy_names(state, &name.namespace, labels)
+
+            let mut policies = policy_names(state, &name.namespace, labels);
+            if let Some(waypoints) = waypoints_required_by(state, name, entry) {
+                policies.push(bypass::name(state.root_namespace(), &waypoints).to_string());
+            }
+            policies
         }
     };
 

@@ -7,6 +7,7 @@ use crate::input::istio::endpoint;
 use crate::input::istio::endpoint::Endpoint;
 use crate::input::kubernetes::pod::{Tunnel, tunnel};
 use crate::input::linkerd::external_workload::External;
+use crate::input::waypoint::Bypass;
 use crate::object::{Labels, Parsed, Problem, annotation, created, first_label};
 use crate::wellknown;
 
@@ -21,6 +22,8 @@ pub(crate) struct WorkloadEntry {
     pub workload_name: String,
     /// Whether it uses HBONE.
     pub tunnel: Tunnel,
+    /// Whether it accepts traffic that bypasses its waypoint, if set.
+    pub bypass: Option<Bypass>,
     /// Set if it was read from an ExternalWorkload.
     pub external: Option<Box<External>>,
     /// Set if its machine reports its health.
@@ -68,6 +71,10 @@ pub(crate) fn parse(entry: &kinds::WorkloadEntry) -> Parsed<Option<WorkloadEntry
             created: created(meta),
             workload_name: name.unwrap_or_default().to_owned(),
             tunnel: tunnel(&endpoint.labels, meta),
+            bypass: Bypass::parse(&kinds::ObjectMeta {
+                labels: Some(endpoint.labels.clone()),
+                ..meta.clone()
+            }),
             endpoint,
             external: None,
             machine,

@@ -139,6 +139,7 @@ pub(crate) fn parse(
         created: created(meta),
         workload_name: meta.name.clone().unwrap_or_default(),
         tunnel: Tunnel::None,
+        bypass: None,
         external: Some(Box::new(external)),
         machine: None,
     })
