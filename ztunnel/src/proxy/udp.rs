@@ -37,12 +37,14 @@ use self::flows::{Ends, Handling, Kind};
 use super::context::PodContext;
 use crate::config::UdpConfig;
 
-/// Where a captured datagram comes from.
+/// Where a datagram comes from.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Origin {
     Application,
-    /// The application in a flow that a tunnel began, or ztunnel itself. These never leave in plaintext.
+    /// The application, in a flow that a tunnel began. It never leaves in plaintext.
     Reply,
+    /// ztunnel itself, for a destination that takes tunnels. It never leaves in plaintext.
+    Proxy,
     Network,
 }
 

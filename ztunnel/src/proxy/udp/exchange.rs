@@ -81,7 +81,7 @@ pub(in crate::proxy) async fn exchange(
     pod.spawn(outbound::serve(
         Arc::clone(pod),
         entry,
-        Origin::Reply,
+        Origin::Proxy,
         Envelope::new(ends.local, server),
     ));
 

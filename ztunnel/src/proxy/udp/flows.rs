@@ -64,6 +64,8 @@ pub(super) struct Flow {
     pub peer: OnceLock<SpiffeId>,
     /// Cancelled when this process stops serving the pod's UDP.
     pub finish: CancellationToken,
+    /// Set for an outbound flow that a server's reply began, after its inbound flow had ended.
+    pub is_reversed: AtomicBool,
     /// Set if its server sees the client's own port.
     keeps_port: AtomicBool,
     handling: Mutex<Handling>,
@@ -204,6 +206,7 @@ impl Flows {
             endpoint: Mutex::default(),
             peer: OnceLock::new(),
             finish,
+            is_reversed: AtomicBool::new(false),
             keeps_port: AtomicBool::new(false),
             handling: Mutex::new(Handling::Queue),
             meter: OnceLock::new(),

@@ -12,6 +12,7 @@
 
 use std::io;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 use std::time::Duration;
 
 use capture::udp::Envelope;
@@ -52,6 +53,8 @@ struct FlowState {
     /// Absent for an inbound flow.
     #[prost(string, optional, tag = 3)]
     endpoint: Option<String>,
+    #[prost(bool, tag = 4)]
+    is_reversed: bool,
 }
 
 /// Runs the dispatcher whenever this process has the flows.
@@ -156,6 +159,7 @@ fn export(flow: &Flow) -> Option<FlowState> {
         local: flow.ends.local.to_string(),
         remote: flow.ends.remote.to_string(),
         endpoint: endpoint.map(|endpoint| endpoint.to_string()),
+        is_reversed: flow.is_reversed.load(Ordering::Relaxed),
     })
 }
 
@@ -174,10 +178,15 @@ fn reopen(Dispatcher { pod, flows, .. }: &Dispatcher, state: &FlowState) -> Opti
             let entry = flows.insert(ends, Kind::Outbound);
             *entry.endpoint.lock() = endpoint.parse().ok();
             flows.tunnelled.record(ends.remote);
+            let origin = if state.is_reversed {
+                Origin::Reply
+            } else {
+                Origin::Application
+            };
             pod.spawn(outbound::serve(
                 Arc::clone(pod),
                 entry,
-                Origin::Application,
+                origin,
                 Envelope::new(ends.local, ends.remote),
             ));
         }

@@ -4,6 +4,7 @@
 use std::io;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use capture::contract::INBOUND_HBONE_PORT;
 use capture::udp::Envelope;
@@ -20,10 +21,10 @@ use super::Origin;
 use super::flows::{Ends, Entry};
 use crate::failure::Failure;
 use crate::proxy::connections::{
-    CONNECT_UDP, ConnectionView, RequestedDestination, TrackedConnection, UDP,
+    CONNECT_UDP, ConnectionView, InboundAttributes, RequestedDestination, TrackedConnection, UDP,
 };
 use crate::proxy::context::PodContext;
-use crate::proxy::network_policies::{CheckedFlow, denied};
+use crate::proxy::network_policies::{CheckedFlow, Inbound, denied};
 use crate::proxy::outbound::{PodDialer, labels};
 use crate::route::required_keys::RequiredKeys;
 use crate::route::udp::{ANY_PORT, UdpInput, UdpRoute};
@@ -33,6 +34,9 @@ use crate::telemetry::{
 
 /// Serves a flow whose first datagram has this origin and envelope.
 pub(super) async fn serve(pod: Arc<PodContext>, entry: Entry, origin: Origin, first: Envelope) {
+    entry
+        .is_reversed
+        .store(origin == Origin::Reply, Ordering::Relaxed);
     let flow = match entry
         .unless_evicted(Box::pin(OutboundFlow::route(&pod, &entry)))
         .await
@@ -45,7 +49,7 @@ pub(super) async fn serve(pod: Arc<PodContext>, entry: Entry, origin: Origin, fi
         None => return,
     };
     // Its client, such as a gateway, cannot be reached by a tunnel, and expects no plaintext.
-    if origin == Origin::Reply && flow.route.endpoint.or(flow.route.relay_to).is_none() {
+    if origin != Origin::Application && flow.route.endpoint.or(flow.route.relay_to).is_none() {
         return entry.block().await;
     }
 
@@ -131,8 +135,55 @@ impl<'a> OutboundFlow<'a> {
         };
         (
             pod.shared.recorder.open(pod.home, info),
-            pod.connections.track(pod.home, None, view),
+            pod.connections
+                .track(pod.home, self.reversed_client(), view),
         )
+    }
+
+    /// The stream of a reversed flow also carries the client's datagrams to this pod, so the pod's policies apply to them.
+    fn reversed_client(&self) -> Option<InboundAttributes> {
+        let Self { entry, route, .. } = self;
+        let peer = route.endpoint.and(route.workload.as_deref());
+        entry
+            .is_reversed
+            .load(Ordering::Relaxed)
+            .then(|| InboundAttributes {
+                source_ip: entry.ends.remote.ip(),
+                identity: peer.map(|workload| workload.identity.clone()),
+                claimed_caller: None,
+                claimed_rules: None,
+                is_sent_to_waypoint: false,
+                destination: entry.ends.local,
+            })
+    }
+
+    async fn authorize(&self, tracked: &TrackedConnection) -> Result<(), Failure> {
+        let Self {
+            pod,
+            entry,
+            source,
+            route,
+        } = self;
+        if let Some(client) = self.reversed_client() {
+            let inbound = Inbound {
+                peer: client.source_ip,
+                identity: client.identity.as_ref(),
+                claimed_caller: None,
+                destination: client.destination,
+                protocol: Protocol::Udp,
+            };
+            inbound.authorize(pod, source, tracked).await?;
+            tracked.set_verdict(pod.authorize(&client).await?);
+            return Ok(());
+        }
+
+        let store = pod.shared.mesh.read();
+        match with_input(source, entry, |input| input.policy_flow(&store, route)) {
+            Some(flow) => CheckedFlow::outbound(flow)
+                .admit(&store, tracked)
+                .map_err(denied),
+            None => Ok(()),
+        }
     }
 
     async fn run(
@@ -142,17 +193,7 @@ impl<'a> OutboundFlow<'a> {
         mut tracked: TrackedConnection,
     ) -> Result<(), Failure> {
         let Self { entry, route, .. } = self;
-        let mesh = &self.pod.shared.mesh;
-        {
-            let store = mesh.read();
-            if let Some(flow) = with_input(&self.source, entry, |input| {
-                input.policy_flow(&store, route)
-            }) {
-                CheckedFlow::outbound(flow)
-                    .admit(&store, &tracked)
-                    .map_err(denied)?;
-            }
-        }
+        Box::pin(self.authorize(&tracked)).await?;
 
         let work = async {
             if let Some(endpoint) = route.relay_to {
