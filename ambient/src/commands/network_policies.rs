@@ -4,7 +4,7 @@
 //! A CNI sees only the tunnel's port. Each generated policy opens it for those pods of one existing policy that are in the mesh, in the
 //! directions in which that policy isolates them. So it isolates no further pod, and proxies decide what the tunnels carry.
 
-use std::collections::BTreeMap;
+use std::collections::BTreeSet;
 use std::process::ExitCode;
 
 use admin_api::ztunnel;
@@ -37,7 +37,7 @@ const MAX_KEPT_NAME: usize = 220;
 pub(crate) enum Action {
     /// Prints the policies that open the tunnel's port for mesh pods that a NetworkPolicy isolates
     #[command(
-        after_help = "It prints nothing unless every ztunnel enforces NetworkPolicy. Run it again after a policy's selector or types change."
+        after_help = "It prints nothing unless every ztunnel enforces NetworkPolicy. Run it again after a policy's selector or types change, or a namespace joins or leaves the mesh."
     )]
     Generate {
         /// Only for the policies of this namespace
@@ -85,28 +85,28 @@ pub(crate) fn run(
     let namespaces: Vec<Labelled> = cluster.items("/api/v1/namespaces")?;
     let pods: Vec<Labelled> = cluster.items(&format!("/api/v1{scope}/pods"))?;
 
-    let mut members = BTreeMap::<_, Members>::new();
-    for namespace in &namespaces {
-        members
-            .entry(namespace.metadata.name.clone())
-            .or_default()
-            .is_ambient = is_ambient(&namespace.labels());
-    }
-    for pod in &pods {
-        members
-            .entry(pod.metadata.namespace.clone())
-            .or_default()
-            .pods
-            .push(pod.labels());
-    }
+    let ambient = namespaces
+        .iter()
+        .filter(|namespace| is_ambient(&namespace.labels()));
+    let ambient = BTreeSet::from_iter(ambient.map(|namespace| &namespace.metadata.name));
+
+    // A namespace that has left the mesh is included, so that its earlier policies are replaced by ones that select no pod.
+    let members = pods.iter().filter(|pod| {
+        let labels = pod.labels();
+        is_ambient(&labels) || labels.contains_key(GATEWAY_LABEL)
+    });
+    let earlier = policies.iter().filter(|policy| is_generated(policy));
+    let mut included = ambient.clone();
+    included.extend(members.map(|pod| &pod.metadata.namespace));
+    included.extend(earlier.map(|policy| &policy.metadata.namespace));
 
     let mut text = String::new();
     for policy in &policies {
-        for generated in members
-            .get(&policy.metadata.namespace)
-            .into_iter()
-            .flat_map(|members| generate(policy, members))
-        {
+        let namespace = &policy.metadata.namespace;
+        if is_generated(policy) || !included.contains(namespace) {
+            continue;
+        }
+        for generated in generate(policy, ambient.contains(namespace)) {
             text += "---\n";
             text +=
                 &serde_saphyr::to_string(&generated).map_err(|cause| error(cause.to_string()))?;
@@ -127,7 +127,12 @@ fn error(cause: String) -> Error {
 
 fn check_all_enforce(responses: Vec<QueryResult<ztunnel::State>>) -> Result<(), Error> {
     for QueryResult { target, result } in responses {
-        let state = result?;
+        let state = result.map_err(|failure| {
+            error(format!(
+                "cannot check whether {target} enforces NetworkPolicy: {}",
+                failure.cause
+            ))
+        })?;
         let fix = match state.enforces_network_policy {
             Some(true) => continue,
             // With XDS_ON_DEMAND, a ztunnel learns of it with its first pod.
@@ -152,46 +157,31 @@ fn check_all_enforce(responses: Vec<QueryResult<ztunnel::State>>) -> Result<(), 
     Ok(())
 }
 
-/// A namespace.
-#[derive(Default)]
-struct Members {
-    is_ambient: bool,
-    /// The labels of each.
-    pods: Vec<Labels>,
-}
-
 fn is_ambient(labels: &Labels) -> bool {
     labels
         .get(DATAPLANE_MODE)
         .is_some_and(|mode| mode == "ambient")
 }
 
-/// At most one policy for captured pods, and one for waypoints and gateways.
-fn generate(object: &NetworkPolicy, members: &Members) -> Vec<NetworkPolicy> {
-    if object.metadata.labels.iter().any(|labels| {
-        labels
-            .get(TUNNEL_POLICY_LABEL)
-            .is_some_and(|value| value == "true")
-    }) {
-        return Vec::new();
-    }
-    let policy = kinds::network_policies::parse(object, &mut Vec::new());
-    let selected = || {
-        members
-            .pods
-            .iter()
-            .filter(|labels| policy.selector.matches(labels))
-    };
+fn is_generated(policy: &NetworkPolicy) -> bool {
+    let labels = policy.metadata.labels.as_ref();
+    labels
+        .and_then(|labels| labels.get(TUNNEL_POLICY_LABEL))
+        .is_some_and(|value| value == "true")
+}
 
-    let mut classes = Vec::new();
-    if members.is_ambient {
-        classes.push(("hbone", requirement(DATAPLANE_MODE, "NotIn", &["none"])));
-    } else if selected().any(is_ambient) {
-        classes.push(("hbone", requirement(DATAPLANE_MODE, "In", &["ambient"])));
-    }
-    if selected().any(|labels| labels.contains_key(GATEWAY_LABEL)) {
-        classes.push(("hbone-gateways", requirement(GATEWAY_LABEL, "Exists", &[])));
-    }
+/// One policy for captured pods, and one for waypoints and gateways. Neither depends on the pods that exist now.
+fn generate(object: &NetworkPolicy, is_namespace_ambient: bool) -> [NetworkPolicy; 2] {
+    let policy = kinds::network_policies::parse(object, &mut Vec::new());
+    let is_captured = if is_namespace_ambient {
+        requirement(DATAPLANE_MODE, "NotIn", &["none"])
+    } else {
+        requirement(DATAPLANE_MODE, "In", &["ambient"])
+    };
+    let classes = [
+        ("hbone", is_captured),
+        ("hbone-gateways", requirement(GATEWAY_LABEL, "Exists", &[])),
+    ];
 
     let ports = Some(vec![NetworkPolicyPort {
         protocol: Some("TCP".to_owned()),
@@ -236,7 +226,7 @@ fn generate(object: &NetworkPolicy, members: &Members) -> Vec<NetworkPolicy> {
             }),
         }
     };
-    classes.into_iter().map(for_class).collect()
+    classes.map(for_class)
 }
 
 /// The original owns it, because alone it would isolate the pods.
@@ -327,11 +317,7 @@ mod tests {
             (true, [true, false, false, true, true]),
             (false, [false, false, false, true, true]),
         ] {
-            let members = Members {
-                is_ambient,
-                pods: pods.to_vec(),
-            };
-            let generated = generate(&original, &members);
+            let generated = generate(&original, is_ambient);
 
             let parsed = Vec::from_iter(
                 generated
@@ -348,11 +334,7 @@ mod tests {
                     .iter()
                     .all(|policy| policy.rules(Direction::Egress).is_none())
             );
-            assert!(
-                generated
-                    .iter()
-                    .all(|object| generate(object, &members).is_empty())
-            );
+            assert!(generated.iter().all(is_generated));
         }
     }
 
