@@ -7,6 +7,7 @@ pub(crate) mod backend_tls;
 pub(crate) mod backends;
 pub(crate) mod clusters;
 pub(crate) mod destination_rule;
+pub(crate) mod hops;
 pub(crate) mod route;
 pub(crate) mod siblings;
 pub(crate) mod size;

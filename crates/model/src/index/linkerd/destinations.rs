@@ -5,9 +5,10 @@ use std::net::SocketAddr;
 
 use kinds::linkerd::annotations::Annotations;
 
-use super::endpoints::{ServiceTarget, waypoint_of, workload_at};
+use super::endpoints::{ServiceTarget, workload_at};
 use super::workload::service_opaque_ports;
 use crate::index::state::State;
+use crate::index::workloads::binding::waypoint_of;
 use crate::input::kubernetes::namespace::Namespace;
 use crate::input::kubernetes::service::Service;
 use crate::object::NamespacedName;

@@ -13,15 +13,13 @@ use proto::workload as wire;
 use super::sidecar_backends;
 use crate::index::state::State;
 use crate::index::workloads::addresses::{Claimant, address_claimants};
-use crate::index::workloads::binding::bind_service;
+use crate::index::workloads::binding::waypoint_of;
 use crate::index::workloads::pod::pod_workload;
 use crate::index::workloads::slice::slice_workloads;
 use crate::index::workloads::workload_entry::entry_workload;
-use crate::input::istio::mesh_config::Visibility;
 use crate::input::kubernetes::namespace::Namespace;
 use crate::input::kubernetes::service::{Distribution, Explicit, Membership, Service};
 use crate::input::kubernetes::slice::Details;
-use crate::input::waypoint::binding::Binding;
 use crate::object::NamespacedName;
 use crate::output::xds::workload;
 
@@ -162,17 +160,6 @@ pub(crate) fn service_endpoints(
         within(&name.namespace)
     };
     (Some(answer), dependencies)
-}
-
-pub(crate) fn waypoint_of(
-    state: &State,
-    name: &NamespacedName,
-    service: &Service,
-) -> Option<NamespacedName> {
-    match bind_service(state, &service.waypoint, name, Visibility::Public) {
-        Binding::Bound { gateway, .. } => Some(gateway),
-        Binding::Unbound | Binding::Rejected { .. } => None,
-    }
 }
 
 pub(crate) fn workload_at(state: &State, ip: IpAddr) -> Option<wire::Workload> {

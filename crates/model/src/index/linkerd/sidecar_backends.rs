@@ -3,8 +3,8 @@
 
 use proto::waypoint as wire;
 
-use super::endpoints::waypoint_of;
 use crate::index::state::State;
+use crate::index::workloads::binding::waypoint_of;
 use crate::input::kubernetes::service::Service;
 use crate::input::route::tables::{Resolver, ServedService};
 use crate::input::route::{Reference, ResolveError, RouteId, TrafficKind};

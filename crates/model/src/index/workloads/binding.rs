@@ -128,6 +128,18 @@ pub(crate) fn parent_service<'s>(
     }
 }
 
+/// A Service's waypoint, if it is usable.
+pub(crate) fn waypoint_of(
+    state: &State,
+    name: &NamespacedName,
+    service: &Service,
+) -> Option<NamespacedName> {
+    match bind_service(state, &service.waypoint, name, Visibility::Public) {
+        Binding::Bound { gateway, .. } => Some(gateway),
+        Binding::Unbound | Binding::Rejected { .. } => None,
+    }
+}
+
 /// The waypoints that a pod and the services that it backs ask for, including unusable ones.
 pub(crate) fn waypoints_of(
     state: &State,

@@ -2,6 +2,8 @@
 //! NetworkPolicies: their resources for proxies, if the mesh enforces them. Otherwise they are stored only to find those
 //! that block HBONE, because mesh traffic reaches a pod on port 15008 regardless of its destination port.
 
+mod backends;
+
 use std::collections::BTreeMap;
 
 use kinds::{Kind, ObjectKey};
@@ -63,7 +65,7 @@ impl Component for NetworkPolicies {
 
     fn check(&self, state: &State, findings: &mut Findings) {
         if is_enforced(state) {
-            return;
+            return backends::check(state, findings);
         }
         for (name, _) in self
             .objects

@@ -1,7 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! `culvert.io/require-waypoint` for machines, and between clusters.
+//! Which waypoints a backend admits: under `culvert.io/require-waypoint`, and under a NetworkPolicy.
 
-use super::{Cluster, index_with, manifests};
+use kinds::Kind;
+
+use super::{Cluster, index_of, index_with, manifests};
 
 /// The waypoint has no pod.
 const MACHINE: &str = "
@@ -71,4 +73,51 @@ fn a_linked_clusters_waypoint_is_admitted_while_the_local_one_has_no_pod() {
         [true, false]
     );
     assert!(!admits(&Cluster::of(MACHINE), "wp"));
+}
+
+#[test]
+fn a_backend_whose_network_policy_denies_another_services_waypoint_is_reported() {
+    for (labels, allowed, is_reported) in [
+        ("", "client", true),
+        ("", "wp", false),
+        ("istio.io/use-waypoint: wp", "client", false),
+    ] {
+        let text = format!(
+            "{MACHINE}---
+apiVersion: v1
+kind: Pod
+metadata: {{name: wp, namespace: shop, labels: {{app: wp, gateway.networking.k8s.io/gateway-name: wp}}}}
+spec: {{containers: [{{name: proxy}}]}}
+status: {{phase: Running, podIP: 10.77.1.1}}
+---
+apiVersion: v1
+kind: Pod
+metadata: {{name: next, namespace: shop, labels: {{app: next}}}}
+spec: {{containers: [{{name: app}}]}}
+status: {{phase: Running, podIP: 10.77.1.2}}
+---
+apiVersion: v1
+kind: Service
+metadata: {{name: next, namespace: shop, labels: {{{labels}}}}}
+spec: {{clusterIP: 10.96.0.2, selector: {{app: next}}, ports: [{{port: 80}}]}}
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata: {{name: db, namespace: shop}}
+spec: {{parentRefs: [{{group: '', kind: Service, name: db}}], rules: [{{backendRefs: [{{name: next, port: 80}}]}}]}}
+---
+apiVersion: networking.k8s.io/v1
+kind: NetworkPolicy
+metadata: {{name: next, namespace: shop}}
+spec: {{podSelector: {{matchLabels: {{app: next}}}}, ingress: [{{from: [{{podSelector: {{matchLabels: {{app: {allowed}}}}}}}]}}]}}"
+        );
+        let index = index_of(|installation| installation.enforces_network_policy = true);
+
+        let findings = Cluster::new(index, &manifests(&text)).findings(Kind::HTTPRoute, "shop/db");
+        assert_eq!(
+            findings.contains("NetworkPolicy shop/next denies the waypoint shop/wp"),
+            is_reported,
+            "{findings}"
+        );
+    }
 }

@@ -8,15 +8,11 @@ use linkerd_policy::{Authentication, IdentityMatch, Source};
 
 use super::{pod_policies, policy_resources};
 use crate::index::findings::{Findings, add_finding};
-use crate::index::linkerd::endpoints::waypoint_of;
-use crate::index::linkerd::routes::profiles_for;
 use crate::index::linkerd::workload::is_enrolled;
-use crate::index::routes::siblings::routes_for;
+use crate::index::routes::hops::{WaypointHop, waypoint_hops};
 use crate::index::state::State;
 use crate::index::workloads::binding::bind_workload;
-use crate::index::workloads::hosts::service_of_host;
 use crate::index::workloads::pod::services_of_pod;
-use crate::input::route::{ParentKey, Reference};
 use crate::input::waypoint::WaypointChoice;
 use crate::object::{NamespacedName, Problem};
 use crate::output::xds::linkerd_policy::PortPolicy;
@@ -98,50 +94,30 @@ fn check_backends(
     found: &mut BTreeSet<(ObjectKey, Problem)>,
 ) {
     let mut admitted = BTreeMap::new();
-    for (name, service) in state.workloads.services.objects().iter() {
-        let Some(waypoint) = waypoint_of(state, name, service) else {
-            continue;
-        };
-        let parent = ParentKey::Service(name.clone());
-        for attached in routes_for(state, &parent)
-            .into_iter()
-            .chain(profiles_for(state, &parent))
-        {
-            for (_, target) in attached.route.targets() {
-                let Some((backend, port)) = backend_service(state, &target.reference) else {
-                    continue;
-                };
-                let policies = protected.get(&backend).into_iter().flatten();
-                let mut covering = policies.filter(|((covered, _), _)| {
-                    port.is_none_or(|port| u32::from(port) == *covered)
-                });
-                let is_admitted = covering.all(|((_, name), policy)| {
-                    let known = admitted.entry((backend.namespace.clone(), name, waypoint.clone()));
-                    *known.or_insert_with(|| {
-                        admits(state, &backend.namespace, policy, &waypoint) != Some(false)
-                    })
-                });
+    for hop in waypoint_hops(state) {
+        let WaypointHop {
+            parent,
+            waypoint,
+            backend,
+            port,
+            ..
+        } = &hop;
+        let policies = protected.get(backend).into_iter().flatten();
+        let mut covering = policies
+            .filter(|((covered, _), _)| port.is_none_or(|port| u32::from(port) == *covered));
+        let is_admitted = covering.all(|((_, name), policy)| {
+            let known = admitted.entry((backend.namespace.clone(), name, waypoint.clone()));
+            *known.or_insert_with(|| {
+                admits(state, &backend.namespace, policy, waypoint) != Some(false)
+            })
+        });
 
-                if !is_admitted {
-                    let reason = format!(
-                        "the pods of Service {backend} deny the waypoint {waypoint}; give that Service the same waypoint, or Service {name} none"
-                    );
-                    found.insert((
-                        attached.id.name.key(attached.id.kind),
-                        Problem::new(&target.field, reason),
-                    ));
-                }
-            }
+        if !is_admitted {
+            let reason = format!(
+                "the pods of Service {backend} deny the waypoint {waypoint}; give that Service the same waypoint, or Service {parent} none"
+            );
+            found.insert((hop.route, Problem::new(hop.field, reason)));
         }
-    }
-}
-
-fn backend_service(state: &State, reference: &Reference) -> Option<(NamespacedName, Option<u16>)> {
-    match reference {
-        Reference::Service { name, port } => Some((name.clone(), Some(*port))),
-        Reference::Host { host, port } => Some((service_of_host(state, host)?, Some(*port))),
-        Reference::Destination { host, port, .. } => Some((service_of_host(state, host)?, *port)),
-        Reference::EgressNetwork { .. } | Reference::Invalid(_) => None,
     }
 }
 
