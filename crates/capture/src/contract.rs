@@ -85,7 +85,7 @@ pub const PROBE_SET_V4: &str = "istio-inpod-probes-v4";
 /// The node's set of captured pods' IPv6 addresses, inside [`NAT_TABLE`].
 pub const PROBE_SET_V6: &str = "istio-inpod-probes-v6";
 
-// UDP capture is Culvert's own. It uses the numbers of the three TCP ports.
+// UDP capture is Culvert's own. It uses the numbers of the three TCP ports, and two more.
 
 /// The table that captures UDP, in pods that opt in.
 pub const UDP_TABLE: &str = "culvert-udp";
@@ -93,14 +93,23 @@ pub const UDP_TABLE: &str = "culvert-udp";
 pub const BRIDGES_TABLE: &str = "culvert-bridges";
 /// Takes the application's replies to datagrams from a tunnel. Unlike its other datagrams, they never leave in plaintext.
 pub const UDP_REPLY_PORT: u16 = INBOUND_HBONE_PORT;
+/// Takes the application's replies in a plaintext flow.
+pub const UDP_PLAINTEXT_REPLY_PORT: u16 = 15007;
+/// Takes the network's replies in a plaintext flow.
+pub const UDP_NETWORK_REPLY_PORT: u16 = 15003;
 /// Set on each captured datagram. ztunnel's sockets accept no others.
 pub const UDP_CAPTURED_MARK: Mark = Mark {
     value: 0x2000,
     mask: 0x2000,
 };
-/// Set on the datagrams that ztunnel passes on unchanged.
+/// Set on a client's datagrams that ztunnel passes on unchanged.
 pub const UDP_PASSED_MARK: Mark = Mark {
     value: 0x53a,
+    mask: 0xfff,
+};
+/// The same for a server's.
+pub const UDP_PASSED_REPLY_MARK: Mark = Mark {
+    value: 0x53c,
     mask: 0xfff,
 };
 /// Set on the datagrams that ztunnel delivers from a tunnel.

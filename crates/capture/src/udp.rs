@@ -46,6 +46,12 @@ impl Envelope {
             hop_limit: 64,
         }
     }
+
+    /// That of a datagram in the other direction.
+    #[must_use]
+    pub fn reversed(self) -> Self {
+        Self::new(self.destination, self.source)
+    }
 }
 
 /// Opens a transparent socket for the datagrams that the rules assign to `port`. It drops those that are addressed to it.

@@ -218,6 +218,20 @@ fn lower_match(condition: &Match, exprs: &mut Vec<Expression>) {
                 expression("tproxy", [both_families, number(3, REGISTER)]),
             ]);
         }
+        Match::InvertPorts => {
+            // base, offset, length, source register
+            let write = [
+                number(2, TRANSPORT_HEADER),
+                number(3, 0),
+                number(4, 4),
+                number(5, REGISTER),
+            ];
+            exprs.extend([
+                payload(TRANSPORT_HEADER, 0, 4),
+                bitwise(u32::MAX, u32::MAX),
+                expression("payload", write),
+            ]);
+        }
         Match::SocketOwner(uid) => {
             exprs.extend([meta(META_SKUID), compare(CmpOp::Eq, uid.to_ne_bytes())])
         }

@@ -178,6 +178,8 @@ pub enum Match {
     /// Assigns a packet to its transparent socket, or to the transparent listener on this port, without changing it.
     /// Matches if there is one.
     Tproxy(Transport, u16),
+    /// Inverts the bits of both ports, and always matches. The checksum is not updated, so a second one must follow.
+    InvertPorts,
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -407,6 +409,7 @@ impl fmt::Display for Match {
             Self::Tproxy(transport, port) => {
                 write!(f, "meta l4proto {transport} tproxy to :{port}")
             }
+            Self::InvertPorts => f.write_str("@th,0,32 set @th,0,32 ^ 0xffffffff"),
             Self::SocketOwner(uid) => write!(f, "meta skuid {uid}"),
             Self::Syn(tag) => write!(
                 f,

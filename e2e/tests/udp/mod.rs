@@ -7,6 +7,7 @@ mod deletion;
 mod envoy;
 mod gateway;
 mod programs;
+mod streams;
 
 use std::net::{SocketAddr, UdpSocket};
 use std::process::{Child, Stdio};
@@ -325,42 +326,6 @@ spec: {selector: {matchLabels: {app: guarded}}, mtls: {mode: STRICT}}",
         "{intruder}"
     );
     denied("outside/legacy", target);
-}
-
-#[test]
-fn a_server_that_keeps_sending_does_not_reopen_the_flow_of_a_denied_client() {
-    let mut target = start_member("stream", Node::B);
-    target.set_port(7000);
-    let server = socket_in("voice/stream", "0.0.0.0:7000");
-    socket_in(CLIENT, "0.0.0.0:0")
-        .send_to(b"play", target)
-        .unwrap();
-    let (_, client) = server.recv_from(&mut [0; 8]).unwrap();
-
-    lab()
-        .apply(
-            "
-apiVersion: security.istio.io/v1
-kind: AuthorizationPolicy
-metadata: {name: no-stream, namespace: voice}
-spec: {selector: {matchLabels: {app: stream}}, action: DENY, rules: [{}]}",
-        )
-        .unwrap();
-    let wait_for_denial = |source| {
-        let is_denial = |entry: &Entry| {
-            entry.source().is_some_and(|logged| logged.ip() == source)
-                && entry
-                    .error()
-                    .is_some_and(|error| error.contains("voice/no-stream"))
-        };
-        lab()
-            .wait_for_access_log(Node::B, "the denial", is_denial)
-            .unwrap();
-    };
-    wait_for_denial(client.ip());
-
-    server.send_to(b"frame", client).unwrap();
-    wait_for_denial(target.ip());
 }
 
 #[test]

@@ -5,7 +5,8 @@
 use std::io;
 
 use capture::contract::{
-    DNS_PORT, INBOUND_HBONE_PORT, INBOUND_PLAINTEXT_PORT, OUTBOUND_PORT, UDP_REPLY_PORT,
+    DNS_PORT, INBOUND_HBONE_PORT, INBOUND_PLAINTEXT_PORT, OUTBOUND_PORT, UDP_NETWORK_REPLY_PORT,
+    UDP_PLAINTEXT_REPLY_PORT, UDP_REPLY_PORT,
 };
 
 /// From linux/tcp_states.h. An unconnected UDP socket is in the state CLOSE.
@@ -30,9 +31,15 @@ pub(crate) fn has_abstract_socket(name: &str) -> io::Result<bool> {
 /// Whether all ports for captured UDP have a socket.
 pub(crate) fn has_udp() -> io::Result<bool> {
     let table = sockets("udp")?;
-    Ok([OUTBOUND_PORT, INBOUND_PLAINTEXT_PORT, UDP_REPLY_PORT]
-        .iter()
-        .all(|port| has_socket(&table, *port, CLOSE)))
+    Ok([
+        OUTBOUND_PORT,
+        INBOUND_PLAINTEXT_PORT,
+        UDP_REPLY_PORT,
+        UDP_PLAINTEXT_REPLY_PORT,
+        UDP_NETWORK_REPLY_PORT,
+    ]
+    .iter()
+    .all(|port| has_socket(&table, *port, CLOSE)))
 }
 
 /// The tables of both address families.

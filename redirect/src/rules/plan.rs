@@ -16,7 +16,7 @@
 mod host;
 mod machine;
 mod skipped;
-mod udp;
+pub(super) mod udp;
 
 use std::collections::BTreeMap;
 use std::fmt;

@@ -59,7 +59,10 @@ pub fn apply(netns: &Netns, plan: &PodPlan) -> Result<ProgramOutcome, ProgramErr
         if redirects && !existing.contains(&NAT_TABLE) && !taken_over {
             track_open_connections(&plan)?;
         }
-        let tables = nftables::apply(&plan.tables, &POD_TABLES)?;
+        let tables = nftables::apply(&plan.tables, &POD_TABLES).or_else(|refusal| {
+            let fallback = plan::udp::for_user_namespace(&plan.tables).ok_or(refusal)?;
+            nftables::apply(&fallback, &POD_TABLES)
+        })?;
         let routing = routes::apply(&plan.routing)?;
         // The pod is captured either way, and the next check of its rules tries again.
         record_deletion(
@@ -211,7 +214,14 @@ pub fn has_udp_listeners(netns: &Netns) -> Result<bool, ProgramError> {
 pub fn inspect(netns: &Netns, plan: &PodPlan) -> Result<Vec<Drift>, ProgramError> {
     let plan = plan.clone();
     in_netns(netns, move || {
-        Ok(nftables::inspect(&plan.tables, &POD_TABLES)?)
+        let drift = nftables::inspect(&plan.tables, &POD_TABLES)?;
+        if !drift.is_empty()
+            && let Some(fallback) = plan::udp::for_user_namespace(&plan.tables)
+            && nftables::inspect(&fallback, &POD_TABLES)?.is_empty()
+        {
+            return Ok(Vec::new());
+        }
+        Ok(drift)
     })
 }
 

@@ -6,9 +6,10 @@
 //!                                    └─ otherwise ──────────────────────► sent on unchanged
 //!  CONNECT-UDP stream ─► inbound ─► application ─► 15008 ─► the same stream
 //!  network ─► 15006 ─► inbound ─► application
+//!  a reply in plaintext ─► 15007 from the application, 15003 from the network ─► its flow
 //! ```
 //!
-//! Applications see the original addresses and ports. A flow has no socket, so one that is forgotten starts again with its client's
+//! Applications see the original addresses and ports. A flow has no socket, so one that is forgotten starts again with its
 //! next datagram, and its server sees no change.
 
 pub(super) mod exchange;
@@ -23,7 +24,10 @@ use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
-use capture::contract::{INBOUND_PLAINTEXT_PORT, OUTBOUND_PORT, UDP_REPLY_PORT};
+use capture::contract::{
+    INBOUND_PLAINTEXT_PORT, OUTBOUND_PORT, UDP_NETWORK_REPLY_PORT, UDP_PLAINTEXT_REPLY_PORT,
+    UDP_REPLY_PORT,
+};
 use capture::socket::ListenOptions;
 use capture::udp::{BATCH, Envelope, Receiver};
 use proxy_core::udp::{DropReason, count_dropped};
@@ -33,7 +37,7 @@ use tokio::sync::{mpsc, watch};
 use tracing::{debug, warn};
 
 pub(crate) use self::flows::Flows;
-use self::flows::{Ends, Handling, Kind};
+use self::flows::{Ends, Flow, Handling, Kind};
 use super::context::PodContext;
 use crate::config::UdpConfig;
 
@@ -45,14 +49,28 @@ enum Origin {
     Reply,
     /// ztunnel itself, for a destination that takes tunnels. It never leaves in plaintext.
     Proxy,
+    /// The application, in a flow that the network began.
+    PlaintextReply,
     Network,
+    /// The network, in a flow that the application began in plaintext.
+    NetworkReply,
 }
 
 /// Each with its name in a hot restart.
-const SOCKETS: [(Origin, u16, &str); 3] = [
+const SOCKETS: [(Origin, u16, &str); 5] = [
     (Origin::Application, OUTBOUND_PORT, "udp-outbound"),
     (Origin::Reply, UDP_REPLY_PORT, "udp-replies"),
     (Origin::Network, INBOUND_PLAINTEXT_PORT, "udp-passthrough"),
+    (
+        Origin::PlaintextReply,
+        UDP_PLAINTEXT_REPLY_PORT,
+        "udp-plaintext-replies",
+    ),
+    (
+        Origin::NetworkReply,
+        UDP_NETWORK_REPLY_PORT,
+        "udp-network-replies",
+    ),
 ];
 
 thread_local! {
@@ -61,7 +79,7 @@ thread_local! {
 
 /// The UDP sockets of a pod that is being served.
 pub(crate) struct UdpProxy {
-    sockets: Arc<[UdpSocket; 3]>,
+    sockets: Arc<[UdpSocket]>,
     successors: mpsc::Sender<handover::Channel>,
 }
 
@@ -75,11 +93,11 @@ impl UdpProxy {
         mut inherit: impl FnMut(&str) -> Option<OwnedFd>,
     ) -> io::Result<Self> {
         let _runtime_guard = pod.shared.workers.enter(pod.home);
-        let [outbound, replies, inbound] = SOCKETS.map(|(_, port, name)| match inherit(name) {
+        let sockets = SOCKETS.map(|(_, port, name)| match inherit(name) {
             Some(socket) => UdpSocket::from_std(socket.into()),
             None => UdpSocket::from_std(capture::udp::listen(&pod.netns, port, options)?),
         });
-        let sockets = Arc::new([outbound?, replies?, inbound?]);
+        let sockets = sockets.into_iter().collect::<io::Result<Arc<[_]>>>()?;
 
         let (successors, offers) = mpsc::channel(1);
         let dispatcher = Dispatcher {
@@ -121,15 +139,14 @@ impl UdpProxy {
 struct Dispatcher {
     pod: Arc<PodContext>,
     flows: Arc<Flows>,
-    sockets: Arc<[UdpSocket; 3]>,
+    sockets: Arc<[UdpSocket]>,
 }
 
 impl Dispatcher {
     /// Reads the sockets until it is dropped.
     async fn run(&self) {
-        let [outbound, replies, inbound] =
-            [0, 1, 2].map(|index| self.read(&self.sockets[index], SOCKETS[index].0));
-        tokio::join!(outbound, replies, inbound);
+        let read = |index: usize| self.read(&self.sockets[index], SOCKETS[index].0);
+        tokio::join!(read(0), read(1), read(2), read(3), read(4));
     }
 
     async fn read(&self, socket: &UdpSocket, origin: Origin) {
@@ -159,59 +176,82 @@ impl Dispatcher {
     }
 
     fn dispatch(&self, origin: Origin, envelope: Envelope, payload: &[u8]) {
-        let Envelope {
-            source,
-            destination,
-            ..
-        } = envelope;
-        let flows = &self.flows;
-        let flow = if origin == Origin::Network {
-            let ends = Ends {
-                local: destination,
-                remote: source,
-            };
-            match flows.sending(ends).map(|flow| (flow.handling(), flow)) {
-                Some((Handling::Pass, flow)) => flow,
-                Some((Handling::Queue, _)) => return count_dropped(DropReason::Plaintext, 1),
-                Some((Handling::Drop, _)) | None => flows.plaintext(ends).unwrap_or_else(|| {
-                    let entry = flows.insert(ends, Kind::Plaintext);
-                    let flow = entry.flow();
-                    self.pod.spawn(inbound::serve_plaintext(
-                        Arc::clone(&self.pod),
-                        entry,
-                        envelope,
-                    ));
-                    flow
-                }),
-            }
+        let is_from_network = matches!(origin, Origin::Network | Origin::NetworkReply);
+        let flow = if is_from_network {
+            self.flow_of_received(origin, envelope)
         } else {
-            let ends = Ends {
-                local: source,
-                remote: destination,
-            };
-            let answered = || {
-                flows.plaintext(ends).filter(|flow| {
-                    origin == Origin::Application && flow.handling() == Handling::Pass
-                })
-            };
-            flows.sending(ends).or_else(answered).unwrap_or_else(|| {
-                let entry = flows.insert(ends, Kind::Outbound);
-                let flow = entry.flow();
-                self.pod.spawn(outbound::serve(
-                    Arc::clone(&self.pod),
-                    entry,
-                    origin,
-                    envelope,
-                ));
-                flow
-            })
+            self.flow_of_sent(origin, envelope)
         };
 
-        flow.activity.touch();
+        let is_plaintext_reply = match flow.kind {
+            Kind::Plaintext => !is_from_network,
+            Kind::Outbound | Kind::Inbound => is_from_network,
+        };
         match flow.handling() {
+            Handling::Queue if is_plaintext_reply => return flow.hold_reply(payload),
             Handling::Queue => flow.enqueue(payload),
-            Handling::Pass => flows.pass(&flow, envelope, &[payload]),
+            Handling::Pass => self.flows.pass(&flow, envelope, &[payload]),
             Handling::Drop => count_dropped(DropReason::NoFlow, 1),
         }
+        flow.activity.touch();
+    }
+
+    fn flow_of_received(&self, origin: Origin, envelope: Envelope) -> Arc<Flow> {
+        let ends = Ends {
+            local: envelope.destination,
+            remote: envelope.source,
+        };
+        let sending = self.flows.sending(ends);
+        if origin == Origin::NetworkReply {
+            return sending.unwrap_or_else(|| {
+                self.start_outbound(ends, Origin::Application, envelope.reversed())
+            });
+        }
+
+        sending
+            .filter(|flow| flow.handling() != Handling::Drop)
+            .or_else(|| self.flows.plaintext(ends))
+            .unwrap_or_else(|| self.start_plaintext(ends, envelope))
+    }
+
+    fn flow_of_sent(&self, origin: Origin, envelope: Envelope) -> Arc<Flow> {
+        let flows = &self.flows;
+        let ends = Ends {
+            local: envelope.source,
+            remote: envelope.destination,
+        };
+        if let Some(flow) = flows.sending(ends) {
+            if origin == Origin::PlaintextReply && flow.kind == Kind::Inbound {
+                flows.mark_tunnelled(envelope);
+            }
+            return flow;
+        }
+
+        let answered = flows.plaintext(ends);
+        if origin == Origin::PlaintextReply {
+            return answered.unwrap_or_else(|| self.start_plaintext(ends, envelope.reversed()));
+        }
+        answered
+            .filter(|flow| origin == Origin::Application && flow.handling() == Handling::Pass)
+            .unwrap_or_else(|| self.start_outbound(ends, origin, envelope))
+    }
+
+    fn start_outbound(&self, ends: Ends, origin: Origin, first: Envelope) -> Arc<Flow> {
+        let entry = self.flows.insert(ends, Kind::Outbound);
+        let flow = entry.flow();
+        self.pod
+            .spawn(outbound::serve(Arc::clone(&self.pod), entry, origin, first));
+        flow
+    }
+
+    fn start_plaintext(&self, ends: Ends, first: Envelope) -> Arc<Flow> {
+        let entry = self.flows.insert(ends, Kind::Plaintext);
+        let flow = entry.flow();
+        self.pod.spawn(inbound::serve_plaintext(
+            Arc::clone(&self.pod),
+            entry,
+            first,
+        ));
+        flow
     }
 }

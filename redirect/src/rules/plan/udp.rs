@@ -2,19 +2,20 @@
 //! The rules that capture a pod's UDP. No I/O.
 //!
 //! ```text
-//!  application ─► output: marked, so routed to lo ─► prerouting ─► 15001, or 15008 for a reply to a tunnel's datagram
-//!  network ────────────────────────────────────────► prerouting ─► 15006
+//!  application ─► output: marked, so routed to lo ─► prerouting ─► 15001; a reply to 15008 in a tunnelled flow, else to 15007
+//!  network ────────────────────────────────────────► prerouting ─► 15006; a reply to 15003
 //!  ztunnel, with the original addresses ─► output: notes in the connection's mark how its replies go
 //! ```
 //!
-//! Nothing is translated, so each datagram is captured on its own, also in a flow that is older than the rules. Only the
-//! replies in a flow that ztunnel passes on unchanged bypass it. Without ztunnel's sockets, datagrams are dropped.
+//! Nothing is translated, so each datagram is captured on its own, also in a flow that is older than the rules. A reply has its
+//! own port, so that ztunnel can authorize its flow without having seen the client. Without ztunnel's sockets, datagrams are dropped.
 
 use std::net::{IpAddr, Ipv6Addr};
 
 use capture::contract::{
     CONNECTION_MARK, INBOUND_PLAINTEXT_PORT, Mark, OUTBOUND_PORT, PACKET_MARK, UDP_CAPTURED_MARK,
-    UDP_DELIVERED_MARK, UDP_PASSED_MARK, UDP_REPLY_PORT, UDP_TABLE,
+    UDP_DELIVERED_MARK, UDP_NETWORK_REPLY_PORT, UDP_PASSED_MARK, UDP_PASSED_REPLY_MARK,
+    UDP_PLAINTEXT_REPLY_PORT, UDP_REPLY_PORT, UDP_TABLE,
 };
 use ipnet::IpNet;
 
@@ -36,6 +37,11 @@ const TUNNELLED: Mark = Mark {
     value: 0x8000,
     ..PASSED
 };
+/// Its client's datagrams are not captured, such as ztunnel's own or forwarded ones. So neither are the replies.
+const EXEMPT: Mark = Mark {
+    value: 0xc000,
+    ..PASSED
+};
 
 /// Also selects the route that delivers locally.
 const FROM_APPLICATION: Mark = Mark {
@@ -48,6 +54,7 @@ const LINK_LOCAL: IpNet =
 
 const SENT: &str = "sent";
 const LOOPED: &str = "looped";
+const LEAVING: &str = "leaving";
 const RECEIVED: &str = "received";
 
 pub(super) fn table(options: &PodOptions) -> Table {
@@ -63,12 +70,8 @@ pub(super) fn table(options: &PodOptions) -> Table {
             Action::Drop,
         ),
     ];
-    // A captured datagram that no route has delivered locally, as from a socket that is bound to a new interface.
     let leaves = Match::OutInterface(CmpOp::Ne, "lo".into());
-    let postrouting = vec![rule(
-        [is_udp.clone(), has_mark(FROM_APPLICATION), leaves],
-        Action::Drop,
-    )];
+    let postrouting = vec![rule([leaves, is_udp.clone()], Action::Jump(LEAVING))];
     let mut prerouting = vec![rule([has_mark(FROM_APPLICATION)], Action::Jump(LOOPED))];
     if options.inbound == Inbound::Captured {
         prerouting.push(rule([is_udp, Match::FromNetwork], Action::Jump(RECEIVED)));
@@ -89,51 +92,69 @@ pub(super) fn table(options: &PodOptions) -> Table {
             base(ChainKind::Filter, Hook::Postrouting).with_rules(postrouting),
             Chain::regular(SENT, sent(options)),
             Chain::regular(LOOPED, looped()),
+            Chain::regular(LEAVING, leaving()),
             Chain::regular(RECEIVED, received(options)),
         ],
     }
 }
 
 fn sent(options: &PodOptions) -> Vec<Rule> {
-    let mut rules = Vec::new();
-    for (mark, state) in [(UDP_DELIVERED_MARK, TUNNELLED), (UDP_PASSED_MARK, PASSED)] {
-        rules.push(rule([has_mark(mark)], Action::MarkConnection(state)));
-        rules.push(rule([has_mark(mark)], Action::Accept));
-    }
+    let mut rules = vec![
+        rule(
+            [has_mark(UDP_DELIVERED_MARK)],
+            Action::MarkConnection(TUNNELLED),
+        ),
+        rule([has_mark(UDP_DELIVERED_MARK)], Action::Accept),
+        rule([has_mark(UDP_PASSED_MARK)], Action::MarkConnection(PASSED)),
+        // The other end sent first and was denied, so connection tracking is wrong about which one is the client.
+        rule(
+            [has_mark(UDP_PASSED_MARK), Match::Reply],
+            Action::MarkConnection(UNDECIDED),
+        ),
+    ];
+    let own = [UDP_PASSED_MARK, UDP_PASSED_REPLY_MARK, PACKET_MARK];
+    rules.extend(own.map(|mark| rule([has_mark(mark)], Action::Accept)));
     rules.extend(exemptions(options));
-    rules.push(rule([has_mark(PACKET_MARK)], Action::Accept));
-    if options.dns == Dns::Captured {
-        rules.push(rule(
-            [
-                Match::DestinationPort(Transport::Udp, CmpOp::Eq, 53),
-                flow_is(PASSED),
-            ],
-            Action::Accept,
-        ));
+    if options.inbound != Inbound::Captured {
+        rules.push(rule([Match::Reply, flow_is(PASSED)], Action::Accept));
     }
 
     // The destination of a known flow needs no lookup. It is the pod itself, if a Service has led there.
     let capture = Action::MarkPacket(FROM_APPLICATION);
+    rules.extend([TUNNELLED, UNDECIDED].map(|state| rule([flow_is(state)], capture.clone())));
+    rules.push(rule([has_mark(FROM_APPLICATION)], Action::Accept));
+
+    if options.dns == Dns::Captured {
+        rules.push(rule(
+            [Match::DestinationPort(Transport::Udp, CmpOp::Eq, 53)],
+            Action::Accept,
+        ));
+    }
     rules.extend([
-        rule([Match::ConnectionMark(CmpOp::Ne, PASSED)], capture.clone()),
-        rule([has_mark(FROM_APPLICATION)], Action::Accept),
         rule([Match::DestinationRange(LINK_LOCAL)], Action::Accept),
         rule([Match::UnicastDestination], capture),
     ]);
     rules
 }
 
+fn leaving() -> Vec<Rule> {
+    vec![
+        // A captured datagram that no route has delivered locally, as from a socket that is bound to a new interface.
+        rule([has_mark(FROM_APPLICATION)], Action::Drop),
+        // ztunnel has sent it only to change its flow's state.
+        rule([has_mark(UDP_DELIVERED_MARK)], Action::Drop),
+        rule([has_mark(UDP_PASSED_MARK)], Action::Accept),
+        rule([has_mark(UDP_PASSED_REPLY_MARK)], Action::Accept),
+        rule([Match::Reply], Action::Accept),
+        rule([flow_is(PASSED)], Action::MarkConnection(EXEMPT)),
+    ]
+}
+
 fn looped() -> Vec<Rule> {
     vec![
         mark_undecided(),
-        rule(
-            [
-                Match::Reply,
-                flow_is(TUNNELLED),
-                Match::Tproxy(Transport::Udp, UDP_REPLY_PORT),
-            ],
-            Action::Accept,
-        ),
+        capture_replies(TUNNELLED, UDP_REPLY_PORT),
+        capture_replies(PASSED, UDP_PLAINTEXT_REPLY_PORT),
         rule(
             [Match::Tproxy(Transport::Udp, OUTBOUND_PORT)],
             Action::Accept,
@@ -154,24 +175,64 @@ fn received(options: &PodOptions) -> Vec<Rule> {
             Action::Accept,
         ),
         mark_undecided(),
-        rule(
-            [Match::Tproxy(Transport::Udp, INBOUND_PLAINTEXT_PORT)],
-            Action::Accept,
-        ),
+        capture_received(&[Match::Reply, flow_is(PASSED)], UDP_NETWORK_REPLY_PORT),
+        capture_received(&[], INBOUND_PLAINTEXT_PORT),
         rule([], Action::Drop),
     ]);
     rules
 }
 
+/// `tproxy` fails for a datagram that belongs to a connected socket of the application, so the ports are hidden from it.
+fn capture_received(conditions: &[Match], port: u16) -> Rule {
+    let capture = [
+        Match::InvertPorts,
+        Match::Tproxy(Transport::Udp, port),
+        Match::InvertPorts,
+    ];
+    Rule::new([conditions, &capture].concat(), Action::Accept)
+}
+
+/// A pod's tables for a user namespace, where recent kernels allow no rule to change a packet. `None` if they are the same.
+/// Plaintext for a connected socket cannot be captured there: replies bypass ztunnel, and a client's datagrams are dropped.
+pub(crate) fn for_user_namespace(tables: &[Table]) -> Option<Vec<Table>> {
+    let position = tables.iter().position(|table| table.name == UDP_TABLE)?;
+    let mut tables = tables.to_vec();
+    let rules = &mut tables[position]
+        .chains
+        .iter_mut()
+        .find(|chain| chain.name == RECEIVED)?
+        .rules;
+
+    for rule in &mut *rules {
+        rule.matches.retain(|step| *step != Match::InvertPorts);
+    }
+    rules.insert(
+        rules.len() - 1,
+        rule([Match::Reply, flow_is(PASSED)], Action::Accept),
+    );
+    Some(tables)
+}
+
 fn exemptions(options: &PodOptions) -> Vec<Rule> {
-    let mut rules = vec![rule([Match::Reply, flow_is(PASSED)], Action::Accept)];
+    let mut rules = vec![rule([Match::Reply, flow_is(EXEMPT)], Action::Accept)];
     if options.families == Families::V4 {
         rules.push(rule([Match::Family(Family::V6)], Action::Accept));
     }
     rules
 }
 
-/// Until ztunnel has passed a datagram on, what looks like its reply must not bypass ztunnel.
+fn capture_replies(state: Mark, port: u16) -> Rule {
+    rule(
+        [
+            Match::Reply,
+            flow_is(state),
+            Match::Tproxy(Transport::Udp, port),
+        ],
+        Action::Accept,
+    )
+}
+
+/// Until ztunnel has passed a datagram on, what looks like its reply may begin a flow of its own.
 fn mark_undecided() -> Rule {
     rule(
         [flow_is(PASSED), Match::NewConnection],

@@ -3,13 +3,14 @@
 
 use std::future::poll_fn;
 use std::hash::BuildHasher as _;
-use std::net::SocketAddr;
+use std::io;
+use std::net::{IpAddr, SocketAddr};
 use std::ops::Deref;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::sync::{Arc, OnceLock};
 
 use capture::Netns;
-use capture::contract::{UDP_DELIVERED_MARK, UDP_PASSED_MARK};
+use capture::contract::{Mark, UDP_DELIVERED_MARK, UDP_PASSED_MARK, UDP_PASSED_REPLY_MARK};
 use capture::udp::{Envelope, Sender};
 use foldhash::HashMap;
 use foldhash::fast::FixedState;
@@ -57,6 +58,8 @@ pub(super) struct Flow {
     pub ends: Ends,
     pub kind: Kind,
     pub queue: SendQueue,
+    /// Replies in plaintext that wait for the flow's decision.
+    held_replies: SendQueue,
     pub activity: Activity,
     /// Where an outbound flow's tunnel leads.
     pub endpoint: Mutex<Option<SocketAddr>>,
@@ -81,6 +84,15 @@ impl Flow {
     /// Ends the flow's task, and resets its stream.
     pub(super) fn evict(&self) {
         self.evicted.notify_one();
+    }
+
+    /// A flow that is metered and still queues does not take plaintext.
+    pub(super) fn hold_reply(&self, payload: &[u8]) {
+        if self.meter.get().is_some() {
+            count_dropped(DropReason::Plaintext, 1);
+        } else if !self.held_replies.push(payload) {
+            count_dropped(DropReason::QueueFull, 1);
+        }
     }
 
     pub(super) fn enqueue(&self, payload: &[u8]) {
@@ -133,15 +145,40 @@ impl Table {
     }
 }
 
+/// The sockets that send with one mark.
+struct Senders {
+    mark: Mark,
+    /// Each is opened at its first use.
+    by_family: [OnceLock<Sender>; 2],
+}
+
+impl Senders {
+    fn new(mark: Mark) -> Self {
+        Self {
+            mark,
+            by_family: Default::default(),
+        }
+    }
+
+    fn get(&self, netns: &Netns, source: IpAddr) -> io::Result<&Sender> {
+        let slot = &self.by_family[usize::from(source.is_ipv6())];
+        match slot.get() {
+            Some(sender) => Ok(sender),
+            None => Sender::open(netns, source, self.mark.value)
+                .map(|sender| slot.get_or_init(|| sender)),
+        }
+    }
+}
+
 pub(crate) struct Flows {
     netns: Netns,
     config: UdpConfig,
     table: Mutex<Table>,
     budget: QueueBudget,
     pub(super) tunnelled: TunnelledAddresses,
-    /// By address family, each opened at its first use.
-    passing: [OnceLock<Sender>; 2],
-    delivering: [OnceLock<Sender>; 2],
+    passing: Senders,
+    passing_replies: Senders,
+    delivering: Senders,
 }
 
 impl Flows {
@@ -152,8 +189,9 @@ impl Flows {
             table: Mutex::default(),
             budget: QueueBudget::default(),
             tunnelled: TunnelledAddresses::new(config),
-            passing: Default::default(),
-            delivering: Default::default(),
+            passing: Senders::new(UDP_PASSED_MARK),
+            passing_replies: Senders::new(UDP_PASSED_REPLY_MARK),
+            delivering: Senders::new(UDP_DELIVERED_MARK),
         }
     }
 
@@ -202,6 +240,7 @@ impl Flows {
             ends,
             kind,
             queue: SendQueue::new(self.budget.clone()),
+            held_replies: SendQueue::new(self.budget.clone()),
             activity: Activity::default(),
             endpoint: Mutex::default(),
             peer: OnceLock::new(),
@@ -234,23 +273,28 @@ impl Flows {
 
     /// Sends captured datagrams on, with their own addresses.
     pub(super) fn pass(&self, flow: &Flow, envelope: Envelope, payloads: &[&[u8]]) {
-        self.send(
-            &self.passing,
-            UDP_PASSED_MARK.value,
-            flow,
-            envelope,
-            payloads,
-        );
+        let client = if flow.kind == Kind::Outbound {
+            flow.ends.local
+        } else {
+            flow.ends.remote
+        };
+        let senders = if envelope.source == client {
+            &self.passing
+        } else {
+            &self.passing_replies
+        };
+        self.send(senders, flow, envelope, payloads);
     }
 
-    fn send(
-        &self,
-        senders: &[OnceLock<Sender>; 2],
-        mark: u32,
-        flow: &Flow,
-        envelope: Envelope,
-        mut payloads: &[&[u8]],
-    ) {
+    /// Notes in the kernel that a plaintext flow has moved to a tunnel, so that its replies stay out of plaintext if that fails.
+    /// The client's next datagram would do the same, but it may only be listening.
+    pub(super) fn mark_tunnelled(&self, reply: Envelope) {
+        if let Ok(sender) = self.delivering.get(&self.netns, reply.source.ip()) {
+            let _dropped_by_the_rules = sender.send(reply, &[&[]]);
+        }
+    }
+
+    fn send(&self, senders: &Senders, flow: &Flow, envelope: Envelope, mut payloads: &[&[u8]]) {
         if let Some(meter) = flow.meter.get() {
             let bytes = payloads.iter().map(|payload| payload.len()).sum();
             if envelope.source == flow.ends.local {
@@ -260,15 +304,9 @@ impl Flows {
             }
         }
 
-        let slot = &senders[usize::from(envelope.source.is_ipv6())];
-        let open = || {
-            Sender::open(&self.netns, envelope.source.ip(), mark)
-                .map(|sender| slot.get_or_init(|| sender))
-        };
         while !payloads.is_empty() {
-            let sent = slot
-                .get()
-                .map_or_else(open, Ok)
+            let sent = senders
+                .get(&self.netns, envelope.source.ip())
                 .and_then(|sender| sender.send(envelope, payloads));
             let done = sent.unwrap_or_else(|error| {
                 debug!(src = %envelope.source, dst = %envelope.destination, %error, "failed to send a datagram");
@@ -331,6 +369,10 @@ impl Entry {
     /// Counts the bytes of a tunnelled flow, starting with those that are queued.
     pub(super) fn start_metering(&self, meter: &Arc<Meter>) {
         self.meter.get_or_init(|| Arc::clone(meter));
+        count_dropped(
+            DropReason::Plaintext,
+            self.held_replies.take().payloads().count(),
+        );
         self.queue
             .take()
             .payloads()
@@ -341,8 +383,10 @@ impl Entry {
     pub(super) async fn pass(&self, first: Envelope, meter: &Arc<Meter>) -> Result<(), Failure> {
         self.meter.get_or_init(|| Arc::clone(meter));
         *self.handling.lock() = Handling::Pass;
-        self.flows
-            .pass(self, first, &Vec::from_iter(self.queue.take().payloads()));
+        for (queue, envelope) in [(&self.queue, first), (&self.held_replies, first.reversed())] {
+            self.flows
+                .pass(self, envelope, &Vec::from_iter(queue.take().payloads()));
+        }
         self.finish.cancelled().await;
         Ok(())
     }
@@ -373,7 +417,6 @@ impl Entry {
         }
         flows.send(
             &flows.delivering,
-            UDP_DELIVERED_MARK.value,
             self,
             Envelope::new(self.ends.remote, self.ends.local),
             payloads,
@@ -428,9 +471,8 @@ impl Drop for Entry {
         {
             flows.remove(&self.flow.ends);
         }
-        count_dropped(
-            DropReason::NoFlow,
-            self.flow.queue.take().payloads().count(),
-        );
+        for queue in [&self.flow.queue, &self.flow.held_replies] {
+            count_dropped(DropReason::NoFlow, queue.take().payloads().count());
+        }
     }
 }

@@ -1,0 +1,145 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Flows whose client subscribes with one datagram from a connected socket.
+
+use std::net::{SocketAddr, UdpSocket};
+
+use anyhow::ensure;
+use e2e::handle::access_log::Entry;
+use e2e::handle::{HANG_TIMEOUT, eventually};
+use e2e::topology::Node;
+
+use super::{CLIENT, SERVER, lab, pod, socket_in, start_member};
+
+struct Stream {
+    client: UdpSocket,
+    server: UdpSocket,
+    /// The client's address.
+    subscriber: SocketAddr,
+}
+
+impl Stream {
+    fn subscribe(client_pod: &str, server_pod: &str) -> Self {
+        let [client, server] = [client_pod, server_pod].map(|pod| socket_in(pod, "0.0.0.0:0"));
+        let target = lab().v4(server_pod, server.local_addr().unwrap().port());
+        client.connect(target.unwrap()).unwrap();
+        client.send(b"play").unwrap();
+        let (_, subscriber) = server.recv_from(&mut [0; 8]).unwrap();
+
+        let stream = Self {
+            client,
+            server,
+            subscriber,
+        };
+        stream.send("first");
+        stream.receive("first");
+        stream
+    }
+
+    fn send(&self, frame: &str) {
+        self.server
+            .send_to(frame.as_bytes(), self.subscriber)
+            .unwrap();
+    }
+
+    /// Skips earlier frames.
+    fn receive(&self, frame: &str) {
+        let mut buffer = [0; 64];
+        while !buffer.starts_with(frame.as_bytes()) {
+            self.client.recv(&mut buffer).unwrap();
+        }
+    }
+}
+
+#[test]
+fn a_server_that_keeps_sending_does_not_reach_a_denied_client() {
+    start_member("stream", Node::B);
+    let streams =
+        [CLIENT, "outside/legacy"].map(|client| Stream::subscribe(client, "voice/stream"));
+
+    lab()
+        .apply(
+            "
+apiVersion: security.istio.io/v1
+kind: AuthorizationPolicy
+metadata: {name: no-stream, namespace: voice}
+spec: {selector: {matchLabels: {app: stream}}, action: DENY, rules: [{}]}",
+        )
+        .unwrap();
+
+    for stream in streams {
+        let client = format!("{}:", stream.subscriber.ip());
+        let wait_for_error = |cause| {
+            let is_denial = |entry: &Entry| {
+                entry.to_string().contains(&client)
+                    && entry.error().is_some_and(|error| {
+                        error.contains("voice/no-stream") && error.contains(cause)
+                    })
+            };
+            lab()
+                .wait_for_access_log(Node::B, cause, is_denial)
+                .unwrap();
+        };
+        wait_for_error("policy change");
+
+        stream.send("denied");
+        wait_for_error("policy rejection");
+
+        stream.client.set_nonblocking(true).unwrap();
+        stream.client.recv(&mut [0; 8]).unwrap_err();
+    }
+}
+
+#[test]
+fn a_stream_moves_to_a_tunnel_when_its_second_pod_opts_in() {
+    for (name, node) in [("late-client", Node::A), ("late-server", Node::B)] {
+        let late = format!("voice/{name}");
+        lab()
+            .apply(&pod("voice", name, node, "culvert.io/udp: disabled"))
+            .unwrap();
+        lab().wait_ready(&late).unwrap();
+        let (stream, role) = if node == Node::A {
+            (Stream::subscribe(&late, SERVER), "source_app")
+        } else {
+            (Stream::subscribe(CLIENT, &late), "destination_app")
+        };
+
+        lab().label("pod", &late, &["culvert.io/udp-"]).unwrap();
+        lab().wait_for_udp_member(&late).unwrap();
+        let labels = [
+            (role, name),
+            ("request_protocol", "udp"),
+            ("connection_security_policy", "mutual_tls"),
+        ];
+        eventually("the stream is tunnelled", HANG_TIMEOUT, || {
+            stream.send("early");
+            ensure!(
+                lab()
+                    .metrics(Node::B)?
+                    .sum("istio_tcp_sent_bytes_total", &labels)
+                    > 0.0
+            );
+            Ok(())
+        })
+        .unwrap();
+
+        let marker = "a frame after the opt-in";
+        let exchange = || {
+            stream.send(marker);
+            stream.receive(marker);
+            Ok(())
+        };
+        let ((), traffic) = lab()
+            .capture_during(Node::B, Some(marker), exchange)
+            .unwrap();
+        assert_eq!(traffic.with_marker().next(), None, "{name}");
+    }
+}
+
+#[test]
+fn a_server_that_connects_its_socket_still_receives_plaintext() {
+    let stream = Stream::subscribe("outside/legacy", SERVER);
+    stream.server.connect(stream.subscriber).unwrap();
+
+    stream.client.send(b"pause").unwrap();
+    assert_eq!(stream.server.recv(&mut [0; 8]).unwrap(), 5);
+}
