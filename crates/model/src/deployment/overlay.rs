@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Customization of a Gateway's objects by the ConfigMaps of its GatewayClass and Gateway. Each entry is a YAML patch,
 //! applied like a Kubernetes strategic merge patch: maps merge by key, lists of named items by name, other lists are
-//! replaced, and `null` deletes. No I/O.
+//! replaced, and `null` deletes. `$patch: replace` and `$patch: delete` are understood. No I/O.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -24,6 +24,8 @@ const MAX_LIST_ITEMS: usize = 256;
 pub(super) const MAX_NAMESPACE_BYTES: usize = 512 << 10;
 /// List merge keys. The first one that every element has is used.
 const MERGE_KEYS: [&str; 4] = ["name", "containerPort", "port", "mountPath"];
+
+const DIRECTIVE: &str = "$patch";
 
 /// The patches of one ConfigMap, by kind.
 #[derive(Debug, Clone, Default, PartialEq)]
@@ -63,7 +65,17 @@ impl Overlay {
                     "data.{name}: has a list of more than {MAX_LIST_ITEMS} items"
                 ));
             }
+            if let Some(directive) = unknown_directive(&patch) {
+                return Err(format!(
+                    "data.{name}: {DIRECTIVE}: {directive} is not merge, replace or delete"
+                ));
+            }
             for identity in [
+                "/$patch",
+                "/metadata/$patch",
+                "/metadata/labels/$patch",
+                "/metadata/annotations/$patch",
+                "/spec/$patch",
                 "/apiVersion",
                 "/kind",
                 "/metadata/name",
@@ -127,32 +139,50 @@ fn longest_list(value: &Value) -> usize {
     }
 }
 
+fn unknown_directive(patch: &Value) -> Option<&Value> {
+    match patch {
+        Value::Array(items) => items.iter().find_map(unknown_directive),
+        Value::Object(fields) => fields
+            .get(DIRECTIVE)
+            .filter(|directive| !matches!(directive.as_str(), Some("merge" | "replace" | "delete")))
+            .or_else(|| fields.values().find_map(unknown_directive)),
+        _ => None,
+    }
+}
+
 /// Applies a patch to a value.
 pub(super) fn merge(value: &mut Value, patch: &Value) {
     match (value, patch) {
-        (Value::Object(fields), Value::Object(patch)) => {
-            for (name, change) in patch {
-                if change.is_null() {
+        (Value::Object(fields), Value::Object(changes)) if patch[DIRECTIVE] != "replace" => {
+            for (name, change) in changes.iter().filter(|(name, _)| *name != DIRECTIVE) {
+                if is_deletion(change) {
                     fields.remove(name);
                 } else {
                     merge(fields.entry(name).or_insert(Value::Null), change);
                 }
             }
         }
-        (Value::Array(items), Value::Array(patch)) => match merge_key(items, patch) {
+        // The item `$patch: replace` has no key, so its list is replaced.
+        (Value::Array(items), Value::Array(changes)) => match merge_key(items, changes) {
             Some(key) => {
-                for change in patch {
-                    let existing = items.iter_mut().find(|item| item[key] == change[key]);
-                    match existing {
-                        Some(item) => merge(item, change),
-                        None => items.push(change.clone()),
+                for change in changes {
+                    let existing = items.iter().position(|item| item[key] == change[key]);
+                    match (existing, is_deletion(change)) {
+                        (Some(position), true) => drop(items.remove(position)),
+                        (Some(position), false) => merge(&mut items[position], change),
+                        (None, true) => {}
+                        (None, false) => items.push(literal(change)),
                     }
                 }
             }
-            None => *items = patch.clone(),
+            None => *items = literal_items(changes),
         },
-        (value, patch) => *value = without_nulls(patch),
+        (value, patch) => *value = literal(patch),
     }
+}
+
+fn is_deletion(change: &Value) -> bool {
+    change.is_null() || change[DIRECTIVE] == "delete"
 }
 
 fn merge_key(items: &[Value], patch: &[Value]) -> Option<&'static str> {
@@ -161,15 +191,30 @@ fn merge_key(items: &[Value], patch: &[Value]) -> Option<&'static str> {
     MERGE_KEYS.into_iter().find(has)
 }
 
-fn without_nulls(value: &Value) -> Value {
-    match value {
+/// A patch as a new value, without its deletions and directives.
+fn literal(patch: &Value) -> Value {
+    match patch {
         Value::Object(fields) => {
-            let kept = fields.iter().filter(|(_, field)| !field.is_null());
-            kept.map(|(name, field)| (name.clone(), without_nulls(field)))
+            let kept = fields
+                .iter()
+                .filter(|(name, field)| *name != DIRECTIVE && !is_deletion(field));
+            kept.map(|(name, field)| (name.clone(), literal(field)))
                 .collect()
         }
+        Value::Array(items) => literal_items(items).into(),
         other => other.clone(),
     }
+}
+
+fn literal_items(items: &[Value]) -> Vec<Value> {
+    let is_directive = |item: &Value| {
+        item.as_object()
+            .is_some_and(|fields| fields.keys().eq([DIRECTIVE]))
+    };
+    let kept = items
+        .iter()
+        .filter(|item| !is_deletion(item) && !is_directive(item));
+    kept.map(literal).collect()
 }
 
 #[cfg(test)]
@@ -177,6 +222,26 @@ mod tests {
     use serde_json::json;
 
     use super::*;
+
+    #[test]
+    fn directives_replace_and_delete() {
+        let mut value = json!({
+            "limits": {"cpu": 1, "memory": 2}, "probe": {"port": 1},
+            "ports": [{"port": 80}, {"port": 15021}], "env": [{"name": "A"}],
+        });
+        let patch = json!({
+            "limits": {"$patch": "replace", "cpu": 3}, "probe": {"$patch": "delete"},
+            "ports": [{"port": 15021, "$patch": "delete"}], "env": [{"name": "B"}, {"$patch": "replace"}],
+        });
+        merge(&mut value, &patch);
+        assert_eq!(
+            value,
+            json!({"limits": {"cpu": 3}, "ports": [{"port": 80}], "env": [{"name": "B"}]})
+        );
+
+        assert_eq!(unknown_directive(&patch), None);
+        assert!(unknown_directive(&json!({"a": [{"$patch": "remove"}]})).is_some());
+    }
 
     #[test]
     fn maps_merge_by_key_named_items_by_name_and_null_deletes() {
