@@ -14,7 +14,7 @@ use crate::object::NamespacedName;
 pub(super) struct ResolvedTls<'a> {
     settings: &'a Termination,
     certificates: Vec<NamespacedName>,
-    authorities: &'a str,
+    authorities: Vec<&'a str>,
     pub(super) errors: Vec<String>,
 }
 
@@ -32,7 +32,7 @@ impl<'a> ResolvedTls<'a> {
         let mut tls = Self {
             settings,
             certificates: Vec::new(),
-            authorities: "",
+            authorities: Vec::new(),
             errors: Vec::new(),
         };
 
@@ -48,7 +48,7 @@ impl<'a> ResolvedTls<'a> {
         let names: Vec<_> = settings.authorities.iter().map(qualify).collect();
         if !names.is_empty() {
             match secrets.authorities(&names) {
-                Ok(pem) => tls.authorities = pem,
+                Ok(parts) => tls.authorities = parts,
                 Err(error) => tls.errors.push(error),
             }
         }
@@ -63,7 +63,8 @@ impl<'a> ResolvedTls<'a> {
             .iter()
             .map(String::len)
             .sum::<usize>();
-        prost::Message::encoded_len(&self.settings.message) + names + self.authorities.len()
+        let authorities: usize = self.authorities.iter().map(|pem| pem.len()).sum();
+        prost::Message::encoded_len(&self.settings.message) + names + authorities
     }
 
     pub(super) fn key_bytes(&self, state: &State) -> usize {
@@ -77,7 +78,7 @@ impl<'a> ResolvedTls<'a> {
         let mut message = self.settings.message.clone();
         message.certificates = self.certificates.iter().map(ToString::to_string).collect();
         if let Some(validation) = &mut message.client_validation {
-            self.authorities.clone_into(&mut validation.authorities);
+            validation.authorities = self.authorities.join("\n");
         }
         message
     }

@@ -109,7 +109,7 @@ impl<'s> ListenerTls<'s> {
         names.retain(|name| permit_reference(state, owner, Kind::Secret, name).is_ok());
 
         match state.ingress.secrets.authorities(&names) {
-            Ok(pem) => self.authorities.push(pem),
+            Ok(parts) => self.authorities.extend(parts),
             Err(message) => self
                 .unresolved
                 .push(Refusal::new("InvalidCACertificateRef", message)),

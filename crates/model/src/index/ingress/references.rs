@@ -119,12 +119,14 @@ impl Secrets {
     }
 
     /// The CA certificates of the first of these Secrets that has any, or why there are none. An unread Secret may have
-    /// some, so the later ones do not replace it.
-    pub(crate) fn authorities(&self, names: &[NamespacedName]) -> Result<&str, String> {
-        for name in names {
+    /// some, so the later ones do not replace it. Their revocation lists count too.
+    pub(crate) fn authorities(&self, names: &[NamespacedName]) -> Result<Vec<&str>, String> {
+        for (position, name) in names.iter().enumerate() {
             let pem = self.own_authorities(name)?;
             if !pem.is_empty() {
-                return Ok(pem);
+                let later = names[position + 1..].iter();
+                let lists = later.filter_map(|name| self.revocation_lists(name).ok());
+                return Ok([pem].into_iter().chain(lists).collect());
             }
         }
         let names: Vec<_> = names.iter().map(|name| &*name.name).collect();

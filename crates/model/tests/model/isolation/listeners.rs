@@ -374,6 +374,10 @@ fn an_istio_gateway_over_the_budget_keeps_its_hosts() {
 
 /// The Secrets have not been read, and the one for the CA has these stored certificates.
 fn with_unread_secrets(stored: Option<&str>) -> (Cluster, wire::ClientValidation) {
+    with_stored_authorities("own", stored)
+}
+
+fn with_stored_authorities(own: &str, stored: Option<&str>) -> (Cluster, wire::ClientValidation) {
     let mut common = manifests(COMMON);
     common.retain(|object| object["kind"] != "Secret");
     let mut cluster = cluster(&common, &server_setup("MUTUAL").objects);
@@ -386,7 +390,7 @@ fn with_unread_secrets(stored: Option<&str>) -> (Cluster, wire::ClientValidation
         )
     };
     let unread = [
-        unknown("shop/wild", Some("own")),
+        unknown("shop/wild", Some(own)),
         unknown("shop/wild-cacert", stored),
     ];
     let changes = cluster.index.set_unread(unread);
@@ -417,6 +421,16 @@ fn an_unread_secret_trusts_only_the_stored_authorities() {
         assert_eq!(validation.authorities, expected);
         assert!(!is_open(&cluster, ADMIN));
     }
+}
+
+#[test]
+fn the_credentials_revocation_list_counts_beside_a_separate_ca() {
+    let list = "-----BEGIN X509 CRL-----";
+    let (_, validation) = with_stored_authorities(&format!("own\n{list}"), Some("separate"));
+    assert_eq!(
+        validation.authorities_with_crls,
+        format!("separate\n{list}")
+    );
 }
 
 #[test]
