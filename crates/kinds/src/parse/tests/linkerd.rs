@@ -66,8 +66,10 @@ fn an_unreadable_policy_keeps_its_readable_fields_and_blocks_no_other_object() {
         (&*server.defects[0].field, &server.defects[0].loss),
         ("spec.port", &crate::Loss::Spec)
     );
-    assert_eq!(
-        impact(&text.replace("name: a", "name: A")),
-        SecurityImpact::None
-    );
+
+    // An invalid name must not leave its pods open.
+    let SecurityImpact::Policy(renamed) = impact(&text.replace("name: a", "name: A")) else {
+        panic!("a placeholder expected")
+    };
+    assert_eq!(renamed.unpack().kind(), Kind::LinkerdServer);
 }
