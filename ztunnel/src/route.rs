@@ -56,19 +56,22 @@ use crate::dns::hostnames::HostError;
 
 /// The proxy's own ports. A connection to one of them inside the pod would loop.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub struct ProxyPorts(Socks5);
+pub struct ProxyPorts(Option<Socks5>);
 
 impl ProxyPorts {
+    /// No datagram can loop: the proxy's UDP sockets drop those that are addressed to them.
+    pub const UDP: Self = Self(None);
+
     /// If SOCKS5 is off, its port is free for the application.
     pub fn new(socks5: Socks5) -> Self {
-        Self(socks5)
+        Self(Some(socks5))
     }
 
     pub fn contains(self, port: u16) -> bool {
         use capture::contract::{INBOUND_HBONE_PORT, INBOUND_PLAINTEXT_PORT, OUTBOUND_PORT};
         match port {
-            OUTBOUND_PORT | INBOUND_PLAINTEXT_PORT | INBOUND_HBONE_PORT => true,
-            capture::contract::SOCKS5_PORT => self.0 == Socks5::On,
+            OUTBOUND_PORT | INBOUND_PLAINTEXT_PORT | INBOUND_HBONE_PORT => self.0.is_some(),
+            capture::contract::SOCKS5_PORT => self.0 == Some(Socks5::On),
             _ => false,
         }
     }

@@ -3,6 +3,7 @@
 //! ambient's, so that either component can be replaced with Istio's.
 
 use std::net::{Ipv4Addr, Ipv6Addr};
+use std::ops::RangeInclusive;
 
 /// Outbound connections of the pod are redirected here.
 pub const OUTBOUND_PORT: u16 = 15001;
@@ -85,18 +86,25 @@ pub const PROBE_SET_V4: &str = "istio-inpod-probes-v4";
 /// The node's set of captured pods' IPv6 addresses, inside [`NAT_TABLE`].
 pub const PROBE_SET_V6: &str = "istio-inpod-probes-v6";
 
-// UDP capture is Culvert's own. It uses the numbers of the three TCP ports, and two more.
+// UDP capture is Culvert's own.
 
 /// The table that captures UDP, in pods that opt in.
 pub const UDP_TABLE: &str = "culvert-udp";
 /// A machine's rules for bridges and containers, which depend on no setting.
 pub const BRIDGES_TABLE: &str = "culvert-bridges";
+/// ztunnel's sockets for captured UDP. No UDP service is registered for these numbers. Unlike those of the TCP ports, they
+/// are below the ranges from which media servers and the kernel pick ports.
+pub const UDP_PORTS: RangeInclusive<u16> = UDP_OUTBOUND_PORT..=UDP_NETWORK_REPLY_PORT;
+/// Takes the datagrams of the application as a client.
+pub const UDP_OUTBOUND_PORT: u16 = 2373;
+/// Takes the datagrams of a client in the network.
+pub const UDP_PLAINTEXT_PORT: u16 = 2374;
 /// Takes the application's replies to datagrams from a tunnel. Unlike its other datagrams, they never leave in plaintext.
-pub const UDP_REPLY_PORT: u16 = INBOUND_HBONE_PORT;
+pub const UDP_REPLY_PORT: u16 = 2375;
 /// Takes the application's replies in a plaintext flow.
-pub const UDP_PLAINTEXT_REPLY_PORT: u16 = 15007;
+pub const UDP_PLAINTEXT_REPLY_PORT: u16 = 2376;
 /// Takes the network's replies in a plaintext flow.
-pub const UDP_NETWORK_REPLY_PORT: u16 = 15003;
+pub const UDP_NETWORK_REPLY_PORT: u16 = 2377;
 /// Set on each captured datagram. ztunnel's sockets accept no others.
 pub const UDP_CAPTURED_MARK: Mark = Mark {
     value: 0x2000,

@@ -61,22 +61,49 @@ impl NetlinkRequest for Request {
     }
 }
 
-/// Deletes the UDP flows to the selected original destinations, so that their next packets pass the NAT rules again.
-pub fn delete_udp_flows(is_selected: impl Fn(SocketAddr) -> bool) -> io::Result<()> {
+/// The addresses of one direction of a flow.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Tuple {
+    pub source: SocketAddr,
+    pub destination: SocketAddr,
+}
+
+/// A tracked UDP flow. Under NAT, one direction is not the reverse of the other.
+#[derive(Debug, Clone, Copy)]
+pub struct UdpFlow {
+    pub original: Tuple,
+    pub reply: Tuple,
+}
+
+/// The tracked UDP flows that `select` maps to a value. It also gets each entry's bytes.
+pub fn udp_flows<T>(select: impl Fn(UdpFlow, &[u8]) -> Option<T>) -> io::Result<Vec<T>> {
+    const TUPLE_ORIG: u16 = 1;
+    const TUPLE_REPLY: u16 = 2;
+
     let mut socket = NetlinkSocket::new();
     let dump = Request {
         operation: Operation::Dump,
         payload: vec![0; HEADER],
     };
     let mut replies = socket.request(&dump)?;
-    let mut entries = Vec::new();
+    let mut selected = Vec::new();
     while let Some(entry) = replies.recv() {
         let entry = entry?;
-        if udp_destination(entry).is_some_and(&is_selected) {
-            entries.push(entry.to_vec());
+        if let Some(original) = udp_tuple(entry, TUPLE_ORIG)
+            && let Some(reply) = udp_tuple(entry, TUPLE_REPLY)
+        {
+            selected.extend(select(UdpFlow { original, reply }, entry));
         }
     }
+    Ok(selected)
+}
 
+/// Deletes the UDP flows to the selected original destinations, so that their next packets pass the NAT rules again.
+pub fn delete_udp_flows(is_selected: impl Fn(SocketAddr) -> bool) -> io::Result<()> {
+    let entries =
+        udp_flows(|flow, entry| is_selected(flow.original.destination).then(|| entry.to_vec()))?;
+
+    let mut socket = NetlinkSocket::new();
     for payload in entries {
         let request = Request {
             operation: Operation::Delete,
@@ -90,22 +117,33 @@ pub fn delete_udp_flows(is_selected: impl Fn(SocketAddr) -> bool) -> io::Result<
     Ok(())
 }
 
-fn udp_destination(entry: &[u8]) -> Option<SocketAddr> {
-    const TUPLE_ORIG: u16 = 1;
+fn udp_tuple(entry: &[u8], direction: u16) -> Option<Tuple> {
     const TUPLE_IP: u16 = 1;
     const TUPLE_PROTO: u16 = 2;
+    const IP_V4_SRC: u16 = 1;
     const IP_V4_DST: u16 = 2;
+    const IP_V6_SRC: u16 = 3;
     const IP_V6_DST: u16 = 4;
     const PROTO_NUM: u16 = 1;
+    const PROTO_SRC_PORT: u16 = 2;
     const PROTO_DST_PORT: u16 = 3;
 
-    let tuple = attribute(entry.get(HEADER..)?, TUPLE_ORIG)?;
+    let tuple = attribute(entry.get(HEADER..)?, direction)?;
     let addresses = attribute(tuple, TUPLE_IP)?;
     let transport = attribute(tuple, TUPLE_PROTO)?;
-    let ip = address(attribute(addresses, IP_V4_DST).or_else(|| attribute(addresses, IP_V6_DST))?)?;
-    let port = u16::from_be_bytes(attribute(transport, PROTO_DST_PORT)?.try_into().ok()?);
-    (attribute(transport, PROTO_NUM)? == [libc::IPPROTO_UDP as u8])
-        .then_some(SocketAddr::new(ip, port))
+    if attribute(transport, PROTO_NUM)? != [libc::IPPROTO_UDP as u8] {
+        return None;
+    }
+
+    let end = |v4, v6, port| {
+        let ip = address(attribute(addresses, v4).or_else(|| attribute(addresses, v6))?)?;
+        let port = u16::from_be_bytes(attribute(transport, port)?.try_into().ok()?);
+        Some(SocketAddr::new(ip, port))
+    };
+    Some(Tuple {
+        source: end(IP_V4_SRC, IP_V6_SRC, PROTO_SRC_PORT)?,
+        destination: end(IP_V4_DST, IP_V6_DST, PROTO_DST_PORT)?,
+    })
 }
 
 pub(crate) fn attribute(attributes: &[u8], kind: u16) -> Option<&[u8]> {

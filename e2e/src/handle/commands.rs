@@ -13,6 +13,7 @@ use super::{HANG_TIMEOUT, HeldConnection, LabHandle, eventually, proxy_of};
 use crate::handle::access_log;
 use crate::handle::access_log::Entry;
 use crate::handle::metrics::Metrics;
+use crate::host::binaries;
 use crate::host::environment::Environment;
 use crate::state::{PodRecord, StateDir};
 use crate::topology::{Cluster, Node, PodName, SYSTEM_NAMESPACE};
@@ -27,6 +28,20 @@ pub struct CommandOutput {
     pub code: Option<i32>,
     pub stdout: String,
     pub stderr: String,
+}
+
+impl CommandOutput {
+    fn of(command: &mut Command) -> Result<Self> {
+        let output = command
+            .stdin(Stdio::null())
+            .output()
+            .with_context(|| format!("cannot run {}", command.get_program().display()))?;
+        Ok(Self {
+            code: output.status.code(),
+            stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
+            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
+        })
+    }
 }
 
 impl LabHandle {
@@ -79,16 +94,15 @@ impl LabHandle {
 
     /// Runs `e2e …` and returns its output, regardless of its exit status.
     pub fn run(&self, arguments: &[&str]) -> Result<CommandOutput> {
-        let output = self
-            .command(arguments)
-            .stdin(Stdio::null())
-            .output()
-            .context("cannot run e2e")?;
-        Ok(CommandOutput {
-            code: output.status.code(),
-            stdout: String::from_utf8_lossy(&output.stdout).into_owned(),
-            stderr: String::from_utf8_lossy(&output.stderr).into_owned(),
-        })
+        CommandOutput::of(&mut self.command(arguments))
+    }
+
+    /// Runs `ambient …` on this lab and returns its output, regardless of its exit status.
+    pub fn ambient(&self, arguments: &[&str]) -> Result<CommandOutput> {
+        let directory =
+            binaries::build_only(&["ambient"], &Environment::from_process(), &self.executable)?;
+        let mut command = Command::new(directory.join("ambient"));
+        CommandOutput::of(command.args(arguments).arg(format!("--lab={}", self.name)))
     }
 
     /// Runs `e2e …`, which must succeed.

@@ -143,3 +143,91 @@ fn a_server_that_connects_its_socket_still_receives_plaintext() {
     stream.client.send(b"pause").unwrap();
     assert_eq!(stream.server.recv(&mut [0; 8]).unwrap(), 5);
 }
+
+fn start_outside_the_mesh(name: &str) -> String {
+    let key = format!("voice/{name}");
+    lab()
+        .apply(&pod(
+            "voice",
+            name,
+            Node::B,
+            "istio.io/dataplane-mode: none",
+        ))
+        .unwrap();
+    lab().wait_ready(&key).unwrap();
+    key
+}
+
+fn join(pod: &str) {
+    lab()
+        .label("pod", pod, &["istio.io/dataplane-mode-"])
+        .unwrap();
+}
+
+#[test]
+fn a_stream_keeps_its_direction_when_its_pod_joins_the_mesh() {
+    let joining = start_outside_the_mesh("joining");
+    let received = Stream::subscribe(&joining, "outside/legacy");
+    let served = Stream::subscribe("outside/legacy", &joining);
+
+    join(&joining);
+    lab().wait_for_udp_member(&joining).unwrap();
+    let policy = "
+apiVersion: security.istio.io/v1
+kind: AuthorizationPolicy
+metadata: {name: no-clients, namespace: voice}
+spec: {selector: {matchLabels: {app: joining}}, action: DENY, rules: [{}]}";
+    lab().apply(policy).unwrap();
+    lab().wait_for_policy(&joining, "voice/no-clients").unwrap();
+
+    received.send("allowed");
+    received.receive("allowed");
+
+    served.send("denied");
+    let is_denial = |entry: &Entry| {
+        entry.source() == Some(served.subscriber)
+            && entry
+                .error()
+                .is_some_and(|error| error.contains("voice/no-clients"))
+    };
+    lab()
+        .wait_for_access_log(Node::B, "the denial", is_denial)
+        .unwrap();
+    served.client.set_nonblocking(true).unwrap();
+    served.client.recv(&mut [0; 8]).unwrap_err();
+}
+
+#[test]
+fn a_media_server_can_bind_the_numbers_of_the_tcp_ports() {
+    for port in 15_000..=15_010 {
+        let socket = socket_in(SERVER, &format!("0.0.0.0:{port}"));
+        for client in [CLIENT, "outside/legacy"] {
+            socket_in(client, "0.0.0.0:0")
+                .send_to(b"rtp", lab().v4(SERVER, port).unwrap())
+                .unwrap();
+            assert_eq!(socket.recv(&mut [0; 8]).unwrap(), 3);
+        }
+    }
+}
+
+#[test]
+fn a_pod_that_has_one_of_the_capture_ports_is_reported() {
+    let owner = start_outside_the_mesh("port-owner");
+    let _socket = socket_in(
+        &owner,
+        &format!("0.0.0.0:{}", capture::contract::UDP_PORTS.end()),
+    );
+
+    join(&owner);
+    eventually("the pod is reported", HANG_TIMEOUT, || {
+        let report = lab().ambient(&["check"])?.stdout;
+        ensure!(
+            report
+                .lines()
+                .any(|line| line.contains(&owner) && line.contains("its UDP stays in plaintext")),
+            "{report}"
+        );
+        Ok(())
+    })
+    .unwrap();
+}

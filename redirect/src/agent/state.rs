@@ -44,7 +44,7 @@ use dns_listeners::{AckConnection, DnsListeners};
 pub(crate) use pod::{Pod, PodPhase, REDIRECTION_ANNOTATION, Redirection};
 use release::{PodRelease, ReleaseStage};
 pub(crate) use step::{DesiredState, RuleOrigin, Step};
-pub(crate) use udp::{UDP_ANNOTATION, UDP_LABEL};
+pub(crate) use udp::{UDP_ANNOTATION, UDP_LABEL, UdpAnnotation};
 
 /// Node-wide options.
 #[derive(Debug, Clone)]
@@ -265,7 +265,7 @@ impl AgentState {
         );
     }
 
-    pub(crate) fn udp_annotated(&mut self, uid: &str, value: Udp) {
+    pub(crate) fn udp_annotated(&mut self, uid: &str, value: UdpAnnotation) {
         self.udp.record_annotation(uid, value);
     }
 

@@ -10,7 +10,7 @@ use tracing::{debug, error, info, warn};
 use super::{Agent, blocking};
 use crate::agent::checkpoint::Sandbox;
 use crate::agent::state::{
-    REDIRECTION_ANNOTATION, Redirection, RuleOrigin, UDP_ANNOTATION, UDP_LABEL,
+    REDIRECTION_ANNOTATION, Redirection, RuleOrigin, UDP_ANNOTATION, UDP_LABEL, UdpAnnotation,
 };
 use crate::rules::plan::{CaptureScope, Dns, PodOptions, Udp, pod_plan, reduced_plan};
 use crate::rules::program;
@@ -35,7 +35,14 @@ impl Agent {
             return;
         }
         let plan = pod_plan(&options);
-        match blocking(move || program::apply(&netns, &plan)).await {
+        let host = self.parts.host.netns.clone();
+        let capture = move || {
+            if let Err(error) = program::adopt_udp_flows(&netns, &host) {
+                warn!(%error, "in UDP flows from before the capture, the next sender counts as the client");
+            }
+            program::apply(&netns, &plan)
+        };
+        match blocking(capture).await {
             Ok(outcome) => {
                 let origin = match &outcome {
                     ProgramOutcome::Installed => RuleOrigin::New,
@@ -112,7 +119,7 @@ impl Agent {
                     namespace,
                     name,
                     uid,
-                    "the label {UDP_LABEL} has no effect: ztunnel has no UDP sockets in the pod (is ENABLE_UDP false there?)"
+                    "the label {UDP_LABEL} has no effect: ztunnel has no UDP sockets in the pod (ENABLE_UDP is false there, or the application has one of the ports)"
                 );
                 self.parts
                     .state
@@ -240,16 +247,10 @@ impl Agent {
         uid: &str,
         namespace: &str,
         name: &str,
-        value: Udp,
+        value: UdpAnnotation,
     ) {
         if self
-            .write_annotation(
-                uid,
-                namespace,
-                name,
-                UDP_ANNOTATION,
-                (value == Udp::Captured).then_some("enabled"),
-            )
+            .write_annotation(uid, namespace, name, UDP_ANNOTATION, value.value())
             .await
         {
             self.parts.state.udp_annotated(uid, value);

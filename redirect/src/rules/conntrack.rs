@@ -5,14 +5,16 @@
 //! be redirected mid-stream and get reset. NAT applies only to the first packet of a tracked connection, so creating an
 //! entry for each open connection before the redirect rules exempts it. Works in the calling thread's network
 //! namespace. Blocking.
+//!
+//! An older UDP flow is captured, but its next sender would count as its client. Its entry is copied from the node's table.
 
-use std::collections::HashSet;
+use std::collections::{BTreeSet, HashSet};
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use netlink_bindings::utils::{finalize_nested_header, push_header, push_nested_header};
 use netlink_socket2::NetlinkSocket;
-use nftables::conntrack::{Operation, Request};
+use nftables::conntrack::{Operation, Request, Tuple, udp_flows};
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConntrackError {
@@ -54,6 +56,32 @@ pub(crate) fn adopt() -> Result<usize, ConntrackError> {
     }
     untrack_closed(&mut socket, &adopted, &open_connections()?);
     Ok(open.len())
+}
+
+/// The UDP flows of a pod, from client to server and with the addresses that the pod sees. Runs in the node's namespace.
+pub(crate) fn udp_flows_of(pod: &BTreeSet<IpAddr>) -> io::Result<Vec<Tuple>> {
+    let is_pod = |end: SocketAddr| !end.ip().is_loopback() && pod.contains(&end.ip());
+    udp_flows(|flow, _| {
+        if is_pod(flow.original.source) {
+            // With an entry, later queries would bypass DNS capture.
+            return (flow.original.destination.port() != 53).then_some(flow.original);
+        }
+        is_pod(flow.reply.source).then_some(Tuple {
+            source: flow.reply.destination,
+            destination: flow.reply.source,
+        })
+    })
+}
+
+/// Creates an entry for each of these UDP flows that has none.
+pub(crate) fn adopt_udp(flows: &[Tuple]) -> io::Result<()> {
+    let mut socket = NetlinkSocket::new();
+    for &flow in flows {
+        let mut payload = entry(UDP, flow);
+        put(&mut payload, CTA_TIMEOUT, &UDP_TIMEOUT_SECS.to_be_bytes());
+        create(&mut socket, payload)?;
+    }
+    Ok(())
 }
 
 /// Deletes the entries of connections that closed before they were tracked. No packet would end such an entry, so the
@@ -140,7 +168,15 @@ enum TrackOutcome {
 }
 
 fn track(socket: &mut NetlinkSocket, connection: &Connection) -> io::Result<TrackOutcome> {
-    match create(connection).send(socket) {
+    create(socket, payload(connection))
+}
+
+fn create(socket: &mut NetlinkSocket, payload: Vec<u8>) -> io::Result<TrackOutcome> {
+    let request = Request {
+        operation: Operation::Create,
+        payload,
+    };
+    match request.send(socket) {
         Ok(()) => Ok(TrackOutcome::Created),
         Err(error) if error.raw_os_error() == Some(libc::EEXIST) => {
             Ok(TrackOutcome::AlreadyTracked)
@@ -149,18 +185,12 @@ fn track(socket: &mut NetlinkSocket, connection: &Connection) -> io::Result<Trac
     }
 }
 
-fn create(connection: &Connection) -> Request {
-    Request {
-        operation: Operation::Create,
-        payload: payload(connection),
-    }
-}
-
 fn delete(connection: &Connection) -> Request {
-    let mut payload = header(connection);
+    let mut payload = header(connection.local);
     tuple(
         &mut payload,
         CTA_TUPLE_ORIG,
+        TCP,
         connection.local,
         connection.remote,
     );
@@ -183,22 +213,43 @@ const ESTABLISHED: u8 = 3;
 const LIBERAL: [u8; 2] = [0x08, 0x08];
 /// The kernel's default for established connections: five days, refreshed by each packet.
 const ENTRY_TIMEOUT_SECS: u32 = 432_000;
+/// The kernel's default for UDP flows that have had a reply.
+const UDP_TIMEOUT_SECS: u32 = 120;
+const TCP: u8 = libc::IPPROTO_TCP as u8;
+const UDP: u8 = libc::IPPROTO_UDP as u8;
 
 /// The header that each message begins with.
-fn header(connection: &Connection) -> Vec<u8> {
-    let family = match connection.local {
+fn header(address: SocketAddr) -> Vec<u8> {
+    let family = match address {
         SocketAddr::V4(_) => libc::AF_INET,
         SocketAddr::V6(_) => libc::AF_INET6,
     };
     vec![family as u8, libc::NFNETLINK_V0 as u8, 0, 0]
 }
 
-fn payload(connection: &Connection) -> Vec<u8> {
-    let Connection { local, remote } = *connection;
-    let mut buffer = header(connection);
-    tuple(&mut buffer, CTA_TUPLE_ORIG, local, remote);
-    tuple(&mut buffer, CTA_TUPLE_REPLY, remote, local);
+/// The attributes that the entries of both protocols have.
+fn entry(
+    protocol: u8,
+    Tuple {
+        source,
+        destination,
+    }: Tuple,
+) -> Vec<u8> {
+    let mut buffer = header(source);
+    tuple(&mut buffer, CTA_TUPLE_ORIG, protocol, source, destination);
+    tuple(&mut buffer, CTA_TUPLE_REPLY, protocol, destination, source);
     put(&mut buffer, CTA_STATUS, &ENTRY_STATUS.to_be_bytes());
+    buffer
+}
+
+fn payload(connection: &Connection) -> Vec<u8> {
+    let mut buffer = entry(
+        TCP,
+        Tuple {
+            source: connection.local,
+            destination: connection.remote,
+        },
+    );
     nest(&mut buffer, CTA_PROTOINFO, |buffer| {
         // CTA_PROTOINFO_TCP with its state and the flags of both directions.
         nest(buffer, 1, |buffer| {
@@ -211,7 +262,13 @@ fn payload(connection: &Connection) -> Vec<u8> {
     buffer
 }
 
-fn tuple(buffer: &mut Vec<u8>, kind: u16, source: SocketAddr, destination: SocketAddr) {
+fn tuple(
+    buffer: &mut Vec<u8>,
+    kind: u16,
+    protocol: u8,
+    source: SocketAddr,
+    destination: SocketAddr,
+) {
     nest(buffer, kind, |buffer| {
         // CTA_TUPLE_IP: source and destination of the family.
         nest(buffer, 1, |buffer| match (source.ip(), destination.ip()) {
@@ -226,7 +283,7 @@ fn tuple(buffer: &mut Vec<u8>, kind: u16, source: SocketAddr, destination: Socke
         });
         // CTA_TUPLE_PROTO: number and ports.
         nest(buffer, 2, |buffer| {
-            put(buffer, 1, &[libc::IPPROTO_TCP as u8]);
+            put(buffer, 1, &[protocol]);
             put(buffer, 2, &source.port().to_be_bytes());
             put(buffer, 3, &destination.port().to_be_bytes());
         });

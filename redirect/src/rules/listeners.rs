@@ -4,10 +4,7 @@
 
 use std::io;
 
-use capture::contract::{
-    DNS_PORT, INBOUND_HBONE_PORT, INBOUND_PLAINTEXT_PORT, OUTBOUND_PORT, UDP_NETWORK_REPLY_PORT,
-    UDP_PLAINTEXT_REPLY_PORT, UDP_REPLY_PORT,
-};
+use capture::contract::{DNS_PORT, INBOUND_HBONE_PORT, UDP_PORTS};
 
 /// From linux/tcp_states.h. An unconnected UDP socket is in the state CLOSE.
 const CLOSE: &str = "07";
@@ -31,15 +28,18 @@ pub(crate) fn has_abstract_socket(name: &str) -> io::Result<bool> {
 /// Whether all ports for captured UDP have a socket.
 pub(crate) fn has_udp() -> io::Result<bool> {
     let table = sockets("udp")?;
-    Ok([
-        OUTBOUND_PORT,
-        INBOUND_PLAINTEXT_PORT,
-        UDP_REPLY_PORT,
-        UDP_PLAINTEXT_REPLY_PORT,
-        UDP_NETWORK_REPLY_PORT,
-    ]
-    .iter()
-    .all(|port| has_socket(&table, *port, CLOSE)))
+    let mut ports = UDP_PORTS;
+    Ok(ports.all(|port| has_socket(&table, port, CLOSE)))
+}
+
+/// Whether the application has a UDP socket.
+pub(crate) fn has_other_udp() -> io::Result<bool> {
+    let table = sockets("udp")?;
+    let mut ports = table.lines().filter_map(|line| {
+        let (_, port) = line.split_whitespace().nth(1)?.split_once(':')?;
+        u16::from_str_radix(port, 16).ok()
+    });
+    Ok(ports.any(|port| port != DNS_PORT && !UDP_PORTS.contains(&port)))
 }
 
 /// The tables of both address families.

@@ -65,7 +65,7 @@ impl PodProxy {
         let udp = settings.udp.filter(|_| capture == Capture::Redirected).and_then(|config| {
             let options = listener_kind::listen_options(&settings.inpod);
             let started = UdpProxy::start(&context, config, options, accept_switch.subscribe(), |name| inherited.take(name));
-            started.inspect_err(|error| warn!(pod = %pod.info, %error, "cannot open the UDP ports 15001, 15006 and 15008 in the pod")).ok()
+            started.inspect_err(|error| warn!(pod = %pod.info, ports = ?capture::contract::UDP_PORTS, %error, "cannot open the UDP ports in the pod")).ok()
         });
 
         for (kind, socket) in listeners.iter().cloned() {

@@ -2,11 +2,11 @@
 //! A pod's captured UDP. One task reads its sockets and assigns each datagram to a flow. Each flow has a task of its own.
 //!
 //! ```text
-//!  application ─► 15001 ─► outbound ─┬─ the destination takes a tunnel ─► CONNECT-UDP stream
+//!  application ──► 2373 ─► outbound ─┬─ the destination takes a tunnel ─► CONNECT-UDP stream
 //!                                    └─ otherwise ──────────────────────► sent on unchanged
-//!  CONNECT-UDP stream ─► inbound ─► application ─► 15008 ─► the same stream
-//!  network ─► 15006 ─► inbound ─► application
-//!  a reply in plaintext ─► 15007 from the application, 15003 from the network ─► its flow
+//!  CONNECT-UDP stream ─► inbound ─► application ─► 2375 ─► the same stream
+//!  network ─► 2374 ─► inbound ─► application
+//!  a reply in plaintext ─► 2376 from the application, 2377 from the network ─► its flow
 //! ```
 //!
 //! Applications see the original addresses and ports. A flow has no socket, so one that is forgotten starts again with its
@@ -25,7 +25,7 @@ use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 
 use capture::contract::{
-    INBOUND_PLAINTEXT_PORT, OUTBOUND_PORT, UDP_NETWORK_REPLY_PORT, UDP_PLAINTEXT_REPLY_PORT,
+    UDP_NETWORK_REPLY_PORT, UDP_OUTBOUND_PORT, UDP_PLAINTEXT_PORT, UDP_PLAINTEXT_REPLY_PORT,
     UDP_REPLY_PORT,
 };
 use capture::socket::ListenOptions;
@@ -58,9 +58,9 @@ enum Origin {
 
 /// Each with its name in a hot restart.
 const SOCKETS: [(Origin, u16, &str); 5] = [
-    (Origin::Application, OUTBOUND_PORT, "udp-outbound"),
+    (Origin::Application, UDP_OUTBOUND_PORT, "udp-outbound"),
     (Origin::Reply, UDP_REPLY_PORT, "udp-replies"),
-    (Origin::Network, INBOUND_PLAINTEXT_PORT, "udp-passthrough"),
+    (Origin::Network, UDP_PLAINTEXT_PORT, "udp-passthrough"),
     (
         Origin::PlaintextReply,
         UDP_PLAINTEXT_REPLY_PORT,

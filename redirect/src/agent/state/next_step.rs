@@ -9,6 +9,7 @@ use super::AgentState;
 use super::pod::{Pod, Redirection};
 use super::release::{PodRelease, ReleaseStage};
 use super::step::{DesiredState, RuleOrigin, Step};
+use super::udp::UdpAnnotation;
 use crate::agent::checkpoint::Sandbox;
 use crate::rules::plan::{CaptureScope, Dns, PodOptions, Udp};
 
@@ -170,11 +171,18 @@ impl AgentState {
 
     fn udp_annotation_step(&self, pod: &Pod) -> Option<Step> {
         let current = self.udp.annotation(&pod.uid);
+        let is_requested = || matches!(self.desired(&pod.uid), DesiredState::Captured(options) if options.udp == Udp::Captured);
         let value = match self.rules.get(&pod.uid) {
-            Some(rules) if rules.scope == CaptureScope::Everything => rules.options.udp,
+            Some(rules) if rules.scope == CaptureScope::Everything => match rules.options.udp {
+                Udp::Captured => UdpAnnotation::Enabled,
+                Udp::Untouched if self.udp.lacks_sockets(&pod.uid) && is_requested() => {
+                    UdpAnnotation::Unavailable
+                }
+                Udp::Untouched => UdpAnnotation::Absent,
+            },
             // An earlier agent's rules may be in place.
             None if self.annotated.get(&pod.uid).copied().flatten().is_some() => current,
-            _ => Udp::Untouched,
+            _ => UdpAnnotation::Absent,
         };
         (value != current).then(|| Step::AnnotateUdp {
             uid: pod.uid.clone(),

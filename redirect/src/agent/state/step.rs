@@ -4,9 +4,10 @@
 use std::sync::Arc;
 
 use super::pod::Redirection;
+use super::udp::UdpAnnotation;
 use crate::agent::checkpoint::Sandbox;
 use crate::agent::enroll::ExclusionReason;
-use crate::rules::plan::{CaptureScope, PodOptions, Udp};
+use crate::rules::plan::{CaptureScope, PodOptions};
 
 /// How a pod's traffic should be treated.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -51,7 +52,7 @@ pub(crate) enum Step {
         uid: String,
         namespace: String,
         name: String,
-        value: Udp,
+        value: UdpAnnotation,
     },
     RemoveSandbox {
         sandbox: Arc<Sandbox>,

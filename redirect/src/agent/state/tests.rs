@@ -180,7 +180,7 @@ fn udp_is_announced_only_after_its_sockets_and_rules_exist() {
             "check UDP listeners in a",
             "capture a",
             "annotate a enabled",
-            "annotate UDP of a Captured"
+            "annotate UDP of a Enabled"
         ]
     );
 }

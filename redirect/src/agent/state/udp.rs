@@ -18,17 +18,40 @@ pub(crate) const UDP_LABEL: &str = "culvert.io/udp";
 pub(crate) const UDP_ANNOTATION: &str = "culvert.io/udp-redirection";
 
 pub(super) fn requested(pod: &Pod, namespace_labels: &Labels) -> Udp {
-    enabled_by(
-        pod.labels
-            .get(UDP_LABEL)
-            .or(namespace_labels.get(UDP_LABEL)),
-    )
-}
-
-fn enabled_by(value: Option<&String>) -> Udp {
-    match value.map(String::as_str) {
+    let label = pod
+        .labels
+        .get(UDP_LABEL)
+        .or(namespace_labels.get(UDP_LABEL));
+    match label.map(String::as_str) {
         Some("enabled") => Udp::Captured,
         _ => Udp::Untouched,
+    }
+}
+
+/// The state of [`UDP_ANNOTATION`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum UdpAnnotation {
+    Absent,
+    Enabled,
+    /// The pod has opted in, but ztunnel has no sockets in it.
+    Unavailable,
+}
+
+impl UdpAnnotation {
+    fn of(pod: &Pod) -> Self {
+        let value = pod.annotations.get(UDP_ANNOTATION).map(String::as_str);
+        [Self::Enabled, Self::Unavailable]
+            .into_iter()
+            .find(|state| state.value() == value)
+            .unwrap_or(Self::Absent)
+    }
+
+    pub(crate) fn value(self) -> Option<&'static str> {
+        match self {
+            Self::Absent => None,
+            Self::Enabled => Some("enabled"),
+            Self::Unavailable => Some("unavailable"),
+        }
     }
 }
 
@@ -39,9 +62,9 @@ pub(super) struct UdpCapture(BTreeMap<String, PodUdp>);
 #[derive(Debug)]
 struct PodUdp {
     /// The annotation in the last event.
-    seen: Udp,
+    seen: UdpAnnotation,
     /// The same, or what the agent has written since.
-    annotated: Udp,
+    annotated: UdpAnnotation,
     /// What ztunnel allows. Before the first check, what an earlier agent has annotated.
     supported: Udp,
     checked: Option<(NetnsId, AckConnection)>,
@@ -49,11 +72,15 @@ struct PodUdp {
 
 impl UdpCapture {
     pub(super) fn pod_applied(&mut self, pod: &Pod) {
-        let seen = enabled_by(pod.annotations.get(UDP_ANNOTATION));
+        let seen = UdpAnnotation::of(pod);
         let state = self.0.entry(pod.uid.clone()).or_insert(PodUdp {
             seen,
             annotated: seen,
-            supported: seen,
+            supported: if seen == UdpAnnotation::Enabled {
+                Udp::Captured
+            } else {
+                Udp::Untouched
+            },
             checked: None,
         });
         if std::mem::replace(&mut state.seen, seen) != seen {
@@ -92,13 +119,19 @@ impl UdpCapture {
             .map_or(Udp::Untouched, |state| state.supported)
     }
 
-    pub(super) fn annotation(&self, uid: &str) -> Udp {
+    pub(super) fn lacks_sockets(&self, uid: &str) -> bool {
         self.0
             .get(uid)
-            .map_or(Udp::Untouched, |state| state.annotated)
+            .is_some_and(|state| state.checked.is_some() && state.supported == Udp::Untouched)
     }
 
-    pub(super) fn record_annotation(&mut self, uid: &str, value: Udp) {
+    pub(super) fn annotation(&self, uid: &str) -> UdpAnnotation {
+        self.0
+            .get(uid)
+            .map_or(UdpAnnotation::Absent, |state| state.annotated)
+    }
+
+    pub(super) fn record_annotation(&mut self, uid: &str, value: UdpAnnotation) {
         if let Some(state) = self.0.get_mut(uid) {
             state.annotated = value;
         }

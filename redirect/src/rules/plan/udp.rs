@@ -2,8 +2,8 @@
 //! The rules that capture a pod's UDP. No I/O.
 //!
 //! ```text
-//!  application ─► output: marked, so routed to lo ─► prerouting ─► 15001; a reply to 15008 in a tunnelled flow, else to 15007
-//!  network ────────────────────────────────────────► prerouting ─► 15006; a reply to 15003
+//!  application ─► output: marked, so routed to lo ─► prerouting ─► 2373; a reply to 2375 in a tunnelled flow, else to 2376
+//!  network ────────────────────────────────────────► prerouting ─► 2374; a reply to 2377
 //!  ztunnel, with the original addresses ─► output: notes in the connection's mark how its replies go
 //! ```
 //!
@@ -13,9 +13,9 @@
 use std::net::{IpAddr, Ipv6Addr};
 
 use capture::contract::{
-    CONNECTION_MARK, INBOUND_PLAINTEXT_PORT, Mark, OUTBOUND_PORT, PACKET_MARK, UDP_CAPTURED_MARK,
-    UDP_DELIVERED_MARK, UDP_NETWORK_REPLY_PORT, UDP_PASSED_MARK, UDP_PASSED_REPLY_MARK,
-    UDP_PLAINTEXT_REPLY_PORT, UDP_REPLY_PORT, UDP_TABLE,
+    CONNECTION_MARK, Mark, PACKET_MARK, UDP_CAPTURED_MARK, UDP_DELIVERED_MARK,
+    UDP_NETWORK_REPLY_PORT, UDP_OUTBOUND_PORT, UDP_PASSED_MARK, UDP_PASSED_REPLY_MARK,
+    UDP_PLAINTEXT_PORT, UDP_PLAINTEXT_REPLY_PORT, UDP_REPLY_PORT, UDP_TABLE,
 };
 use ipnet::IpNet;
 
@@ -156,7 +156,7 @@ fn looped() -> Vec<Rule> {
         capture_replies(TUNNELLED, UDP_REPLY_PORT),
         capture_replies(PASSED, UDP_PLAINTEXT_REPLY_PORT),
         rule(
-            [Match::Tproxy(Transport::Udp, OUTBOUND_PORT)],
+            [Match::Tproxy(Transport::Udp, UDP_OUTBOUND_PORT)],
             Action::Accept,
         ),
         rule([], Action::Drop),
@@ -176,7 +176,7 @@ fn received(options: &PodOptions) -> Vec<Rule> {
         ),
         mark_undecided(),
         capture_received(&[Match::Reply, flow_is(PASSED)], UDP_NETWORK_REPLY_PORT),
-        capture_received(&[], INBOUND_PLAINTEXT_PORT),
+        capture_received(&[], UDP_PLAINTEXT_PORT),
         rule([], Action::Drop),
     ]);
     rules

@@ -231,7 +231,10 @@ impl InboundContext {
         let addresses = (self.peer.ip(), local_ip);
         route::check_exposed(&store, &workload, network, addresses, peer, authority)
             .map_err(reject)?;
-        let proxy_ports = pod.proxy_ports();
+        let proxy_ports = match request.payload {
+            Payload::Tcp => pod.proxy_ports(),
+            Payload::Udp => route::ProxyPorts::UDP,
+        };
         let hop = route::next_hop(&store, &workload, local_ip, network, proxy_ports, authority)
             .map_err(reject)?;
         let port = hop.destination.port();

@@ -25,3 +25,13 @@ pub(super) fn check(object: impl Fn() -> ObjectKey, labels: &Labels, findings: &
         );
     }
 }
+
+pub(super) fn report_unavailable(pod: ObjectKey, findings: &mut Findings) {
+    let reason = "the pod has opted in, but its UDP stays in plaintext: ztunnel runs without ENABLE_UDP, or the application \
+                  had one of the UDP ports 2373 to 2377 first";
+    add_finding(
+        findings,
+        pod,
+        Problem::new(format!("metadata.labels[{LABEL:?}]"), reason),
+    );
+}

@@ -47,6 +47,8 @@ pub struct Pod {
     pub(crate) other_ports: Box<[NamedPort]>,
     /// Whether it takes UDP in tunnels: the node agent captures that, or the pod terminates them itself and says so.
     pub(crate) captures_udp: bool,
+    /// Set if it has opted in, and the node agent cannot capture its UDP.
+    pub(crate) lacks_udp_sockets: bool,
     /// The name of its Deployment or other owner.
     pub(crate) workload_name: Arc<str>,
     pub(crate) member: Option<Box<MemberName>>,
@@ -209,6 +211,7 @@ pub(crate) fn parse(pod: &core::Pod) -> Parsed<Pod> {
         is_draining: ready && meta.deletion_timestamp.is_some(),
         captures_udp: tunnel != Tunnel::None
             && annotation(meta, wellknown::UDP_REDIRECTION) == Some("enabled"),
+        lacks_udp_sockets: annotation(meta, wellknown::UDP_REDIRECTION) == Some("unavailable"),
         workload_name: workload_name(pod, &labels).into(),
         labels: Arc::new(labels),
         member: spec.and_then(member_name),
