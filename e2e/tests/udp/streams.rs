@@ -231,3 +231,35 @@ fn a_pod_that_has_one_of_the_capture_ports_is_reported() {
     })
     .unwrap();
 }
+
+#[test]
+fn a_stream_follows_its_client_out_of_the_tunnel_and_back() {
+    const CLIENT: &str = "voice/undecided";
+    start_member("undecided", Node::A);
+    let stream = Stream::subscribe(CLIENT, SERVER);
+    for socket in [&stream.client, &stream.server] {
+        socket
+            .set_read_timeout(Some(std::time::Duration::from_millis(200)))
+            .unwrap();
+    }
+
+    for (label, is_plaintext) in [
+        ("culvert.io/udp=disabled", true),
+        ("culvert.io/udp-", false),
+    ] {
+        lab().label("pod", CLIENT, &[label]).unwrap();
+        let exchange = || {
+            // The server sends first, so the flow is never idle.
+            stream.send(label);
+            stream.client.send(label.as_bytes())?;
+            stream.client.recv(&mut [0; 32])?;
+            Ok(stream.server.recv(&mut [0; 32])?)
+        };
+        eventually(label, HANG_TIMEOUT, || {
+            let (_, traffic) = lab().capture_during(Node::B, Some(label), exchange)?;
+            ensure!(traffic.with_marker().count() == if is_plaintext { 2 } else { 0 });
+            Ok(())
+        })
+        .unwrap();
+    }
+}

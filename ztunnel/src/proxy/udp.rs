@@ -23,6 +23,7 @@ use std::cell::RefCell;
 use std::io;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
 
 use capture::contract::{
     UDP_NETWORK_REPLY_PORT, UDP_OUTBOUND_PORT, UDP_PLAINTEXT_PORT, UDP_PLAINTEXT_REPLY_PORT,
@@ -187,9 +188,15 @@ impl Dispatcher {
             Kind::Plaintext => !is_from_network,
             Kind::Outbound | Kind::Inbound => is_from_network,
         };
+        if is_from_network {
+            flow.awaits_client.store(false, Ordering::Relaxed);
+        }
         match flow.handling() {
             Handling::Queue if is_plaintext_reply => return flow.hold_reply(payload),
             Handling::Queue => flow.enqueue(payload),
+            Handling::Pass if flow.awaits_client.load(Ordering::Relaxed) => {
+                count_dropped(DropReason::Plaintext, 1)
+            }
             Handling::Pass => self.flows.pass(&flow, envelope, &[payload]),
             Handling::Drop => count_dropped(DropReason::NoFlow, 1),
         }
@@ -211,7 +218,7 @@ impl Dispatcher {
         sending
             .filter(|flow| flow.handling() != Handling::Drop)
             .or_else(|| self.flows.plaintext(ends))
-            .unwrap_or_else(|| self.start_plaintext(ends, envelope))
+            .unwrap_or_else(|| self.start_plaintext(ends, origin, envelope))
     }
 
     fn flow_of_sent(&self, origin: Origin, envelope: Envelope) -> Arc<Flow> {
@@ -229,7 +236,8 @@ impl Dispatcher {
 
         let answered = flows.plaintext(ends);
         if origin == Origin::PlaintextReply {
-            return answered.unwrap_or_else(|| self.start_plaintext(ends, envelope.reversed()));
+            return answered
+                .unwrap_or_else(|| self.start_plaintext(ends, origin, envelope.reversed()));
         }
         answered
             .filter(|flow| origin == Origin::Application && flow.handling() == Handling::Pass)
@@ -244,12 +252,13 @@ impl Dispatcher {
         flow
     }
 
-    fn start_plaintext(&self, ends: Ends, first: Envelope) -> Arc<Flow> {
+    fn start_plaintext(&self, ends: Ends, origin: Origin, first: Envelope) -> Arc<Flow> {
         let entry = self.flows.insert(ends, Kind::Plaintext);
         let flow = entry.flow();
         self.pod.spawn(inbound::serve_plaintext(
             Arc::clone(&self.pod),
             entry,
+            origin,
             first,
         ));
         flow

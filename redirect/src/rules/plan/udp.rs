@@ -176,6 +176,8 @@ fn received(options: &PodOptions) -> Vec<Rule> {
         ),
         mark_undecided(),
         capture_received(&[Match::Reply, flow_is(PASSED)], UDP_NETWORK_REPLY_PORT),
+        // One of its pods has opted out since, or had for a while.
+        capture_received(&[Match::Reply, flow_is(TUNNELLED)], UDP_NETWORK_REPLY_PORT),
         capture_received(&[], UDP_PLAINTEXT_PORT),
         rule([], Action::Drop),
     ]);

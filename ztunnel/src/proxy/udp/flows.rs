@@ -69,6 +69,8 @@ pub(super) struct Flow {
     pub finish: CancellationToken,
     /// Set for an outbound flow that a server's reply began, after its inbound flow had ended.
     pub is_reversed: AtomicBool,
+    /// Set while a plaintext flow's replies are dropped, because its client seems to have moved to a tunnel.
+    pub awaits_client: AtomicBool,
     /// Set if its server sees the client's own port.
     keeps_port: AtomicBool,
     handling: Mutex<Handling>,
@@ -246,6 +248,7 @@ impl Flows {
             peer: OnceLock::new(),
             finish,
             is_reversed: AtomicBool::new(false),
+            awaits_client: AtomicBool::new(false),
             keeps_port: AtomicBool::new(false),
             handling: Mutex::new(Handling::Queue),
             meter: OnceLock::new(),

@@ -4,6 +4,8 @@
 use std::io::ErrorKind;
 use std::net::SocketAddr;
 use std::sync::Arc;
+use std::sync::atomic::Ordering;
+use std::time::{Duration, Instant};
 
 use capture::udp::Envelope;
 use hbone::wire::{Authority, MalformedRequest};
@@ -11,6 +13,7 @@ use hbone::{Incoming, datagrams};
 use http::StatusCode;
 use network_policy::Protocol;
 
+use super::Origin;
 use super::flows::{Ends, Entry, Flows, Kind};
 use crate::failure::Failure;
 use crate::proxy::connections::UDP;
@@ -19,6 +22,9 @@ use crate::proxy::inbound::connection::{AuthorizedConnection, InboundContext};
 use crate::proxy::passthrough::PlaintextClient;
 use crate::route::InboundRouteError;
 use crate::telemetry::Reporter;
+
+/// How long a plaintext flow has to move to a tunnel, once both pods have opted in. Its replies make a client move that only listens.
+const MOVE_TIME: Duration = Duration::from_secs(3);
 
 /// Serves a CONNECT-UDP request until its flow ends.
 pub(in crate::proxy) async fn serve_stream(ctx: &InboundContext, incoming: Incoming) {
@@ -126,7 +132,13 @@ fn client_ends(
 }
 
 /// Serves a flow from the network, whose first datagram has this envelope.
-pub(super) async fn serve_plaintext(pod: Arc<PodContext>, entry: Entry, first: Envelope) {
+pub(super) async fn serve_plaintext(
+    pod: Arc<PodContext>,
+    entry: Entry,
+    origin: Origin,
+    first: Envelope,
+) {
+    let is_current = watch_opt_in(&pod, &entry, origin);
     let admitting = async {
         let workload = pod.workload_for_plaintext(first.destination.ip()).await;
         let workload = workload
@@ -145,11 +157,44 @@ pub(super) async fn serve_plaintext(pod: Arc<PodContext>, entry: Entry, first: E
     match entry.unless_evicted(Box::pin(admitting)).await {
         Some(Some((record, mut tracked))) => {
             let result = entry
-                .supervise(&mut tracked, || true, entry.pass(first, record.meter()))
+                .supervise(&mut tracked, is_current, entry.pass(first, record.meter()))
                 .await;
             record.close(result);
         }
         Some(None) => entry.block().await,
         None => {}
+    }
+}
+
+/// The periodic check of a plaintext flow. A client that moves to a tunnel may get another port or endpoint, while the server goes on
+/// sending to the old one. Those replies stop, until the client shows with a datagram that it still uses this flow.
+fn watch_opt_in<'a>(
+    pod: &'a PodContext,
+    entry: &'a Entry,
+    origin: Origin,
+) -> impl FnMut() -> bool + 'a {
+    let have_both_opted_in = || {
+        let shared = &pod.shared;
+        pod.workload().is_ok_and(|server| server.udp_tunnel)
+            && (shared
+                .mesh
+                .read()
+                .workload_by_ip(&shared.settings.network, entry.ends.remote.ip()))
+            .is_some_and(|client| client.udp_tunnel)
+    };
+
+    let mut moving_since =
+        (origin == Origin::PlaintextReply || !have_both_opted_in()).then(Instant::now);
+    move || {
+        if !have_both_opted_in() {
+            moving_since = Some(Instant::now());
+            entry.awaits_client.store(false, Ordering::Relaxed);
+        } else if moving_since
+            .take_if(|since| since.elapsed() > MOVE_TIME)
+            .is_some()
+        {
+            entry.awaits_client.store(true, Ordering::Relaxed);
+        }
+        true
     }
 }

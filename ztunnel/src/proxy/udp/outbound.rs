@@ -210,9 +210,17 @@ impl<'a> OutboundFlow<'a> {
             self.tunnel(endpoint, workload).await
         };
         let mut generation = 0;
-        entry
-            .supervise(&mut tracked, || self.is_current(&mut generation), work)
-            .await
+        // Once the pod has opted out, its datagrams leave in plaintext, which the server refuses beside an open stream.
+        let mut was_opted_in = self.source.udp_tunnel;
+        let is_current = || {
+            let is_opted_in = self
+                .pod
+                .workload()
+                .map_or(was_opted_in, |workload| workload.udp_tunnel);
+            let has_opted_out = std::mem::replace(&mut was_opted_in, is_opted_in) && !is_opted_in;
+            !has_opted_out && self.is_current(&mut generation)
+        };
+        entry.supervise(&mut tracked, is_current, work).await
     }
 
     /// Whether the flow would still go the same way. No datagram tells that an endpoint has left, or has begun to take tunnels.
