@@ -6,13 +6,18 @@
 //! Commands and columns follow `istioctl ztunnel-config` and `istioctl waypoint`.
 //! Exit status: 0, 1 if a check fails, 2 for a usage error or a failed query.
 //!
+//! [`command_line`], [`names`] and [`proxy_name`] read what users type. [`gateway_config`] has routes and policies as text,
 //! [`traffic`] turns the proxies' counters into figures, and [`web`] is the dashboard's server.
 
 mod client;
+mod command_line;
 mod commands;
+mod gateway_config;
 mod json;
 mod kubernetes;
+mod names;
 mod output;
+mod proxy_name;
 mod table;
 mod traffic;
 mod web;
@@ -22,8 +27,7 @@ use std::process::ExitCode;
 use clap::{CommandFactory as _, Parser, Subcommand};
 
 use self::commands::{
-    QueryArgs, analyze, check, dry_run, edges, explain, migrate, ps, stat, tap, top, waypoint,
-    workload,
+    analyze, check, edges, explain, migrate, ps, stat, tap, top, waypoint, workload,
 };
 use self::output::report_error;
 
@@ -41,18 +45,11 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
-    /// Lists workloads, services, policies, certificates or connections from ztunnels
+    /// Lists workloads, services, policies, certificates or connections, as the proxies have them
     #[command(
         after_help = "Examples:\n  ambient ps workloads --namespace shop\n  ambient ps connections --node node-a --output json\n  ambient ps certificates --ztunnel 10.0.0.1:15000 --ztunnel 10.0.0.2:15000\n\nThe exit status is 2 if a ztunnel could not be queried."
     )]
-    Ps {
-        kind: ps::ResourceKind,
-        /// Only list this namespace
-        #[arg(short, long)]
-        namespace: Option<String>,
-        #[command(flatten)]
-        args: QueryArgs,
-    },
+    Ps(ps::Arguments),
     /// Measures success rate, request rate, latency and connections by namespace, workload, service or route
     #[command(
         after_help = "Examples:\n  ambient stat namespaces\n  ambient stat deploy --namespace shop --window 30s --output wide\n  ambient stat svc/web --from deploy/client\n  ambient stat deploy --to svc/shop/web\n  ambient stat routes -- ./load-test.sh\n\nA row shows the traffic that it receives; with --to, a namespace or workload shows what it sends. The exit status is 2 if a proxy could not be queried."
@@ -63,24 +60,11 @@ enum Command {
         after_help = "Examples:\n  ambient edges --namespace shop\n  ambient edges --to deploy/web --output json\n\nIdle edges are listed while a proxy has their counters. The exit status is 2 if a proxy could not be queried."
     )]
     Edges(edges::Arguments),
-    /// Explains how a connection would be routed and authorized, or dry-runs a policy against recent traffic
+    /// Follows a call through every proxy and says whether it works, or dry-runs a policy against recent traffic
     #[command(
-        after_help = "Examples:\n  ambient explain shop/web-7c5 cart.shop:80\n  ambient explain 10.0.0.7 10.96.0.2:80 --ztunnel 10.0.0.1:15000 --output json\n  ambient explain shop/web-7c5 cart.shop:80 --waypoint shop/waypoint --method POST --path /items --header 'x-user: a'\n  ambient explain --policy deny.yaml\n\nThe ztunnel on the client's node gives the most accurate result. The exit status is 1 if the connection would not be allowed, and 2 if no proxy could be queried."
+        after_help = "Examples:\n  ambient explain deploy/web svc/db:5432/tcp --namespace shop\n  ambient explain shop/web-7c5 http://cart.shop/items --method POST --header 'x-user: a'\n  ambient explain outside https://shop.example.com/admin\n  ambient explain --policy deny.yaml\n\nNo traffic is sent. The exit status is 1 if the call would be denied or fail, and 2 if a hop could not be checked."
     )]
-    Explain {
-        /// NAMESPACE/POD, or an address
-        #[arg(required_unless_present = "policy")]
-        source: Option<String>,
-        /// A service name, an address or NAMESPACE/POD; add :PORT if it has several ports, or :PORT/udp for UDP
-        #[arg(required_unless_present = "policy")]
-        destination: Option<String>,
-        #[command(flatten)]
-        dry_run: dry_run::DryRunArgs,
-        #[command(flatten)]
-        request: explain::RequestArgs,
-        #[command(flatten)]
-        args: QueryArgs,
-    },
+    Explain(Box<explain::Arguments>),
     /// Prints live requests and connections
     #[command(
         after_help = "Examples:\n  ambient tap ns/shop\n  ambient tap deploy/web --namespace shop --to svc/cart --status 5xx --headers\n  ambient tap --only connections --node node-a --duration 30s --output json\n\nRequests are visible only where they pass a waypoint or gateway. The exit status is 2 if a proxy could not be tapped at the start."
@@ -98,15 +82,40 @@ enum Command {
     Dashboard(web::Arguments),
     /// Checks that the mesh is installed and healthy
     #[command(
-        after_help = "Examples:\n  ambient check\n  ambient check --context staging --output json\n  ambient check --ztunnel 10.0.0.1:15000\n\nThe exit status is 1 if a check fails."
+        after_help = "Examples:\n  ambient check\n  ambient check --wait 2m\n  ambient check --context staging --output json\n  ambient check --ztunnel 10.0.0.1:15000\n\nThe exit status is 1 if a check fails."
     )]
-    Check {
-        #[command(flatten)]
-        args: QueryArgs,
-    },
-    /// Finds misconfigurations in manifest files, without a cluster
+    Check(check::Arguments),
+    /// Tests the mesh with real traffic between temporary pods
+    #[command(subcommand)]
+    Connectivity(commands::connectivity::Action),
+    /// Prints the version of this program and of each component
     #[command(
-        after_help = "Examples:\n  ambient analyze manifests/ --namespace shop\n  kubectl kustomize . | ambient analyze - --output json\n\nGive it all manifests of the application: what they do not define counts as missing. The exit status is 1 if there are findings, and 2 if the input could not be read."
+        after_help = "Examples:\n  ambient version\n  ambient version --client\n\nThe exit status is 2 if a component could not be queried."
+    )]
+    Version(commands::version::Arguments),
+    /// Shows whether each proxy is connected to the control plane and has accepted its configuration
+    #[command(
+        after_help = "Examples:\n  ambient proxy-status\n  ambient proxy-status shop/waypoint --output yaml\n\nThe exit status is 1 if a proxy is disconnected or has rejected its configuration."
+    )]
+    ProxyStatus(commands::proxy_status::Arguments),
+    /// Shows the listeners, services, routes and policies of a waypoint or ingress gateway
+    #[command(
+        after_help = "Examples:\n  ambient proxy-config shop/waypoint\n  ambient proxy-config edge --namespace ingress --output yaml\n\nJSON and YAML have every setting. For ztunnel, see `ambient ps`."
+    )]
+    ProxyConfig(commands::proxy_config::Arguments),
+    /// Shows or changes the log level of proxies, until they restart
+    #[command(
+        after_help = "Examples:\n  ambient log-level\n  ambient log-level ztunnel --node node-a --level debug\n  ambient log-level shop/waypoint --level access=debug\n  ambient log-level --reset"
+    )]
+    LogLevel(commands::log_level::Arguments),
+    /// Writes the mesh's objects, state and logs to one archive, without secrets
+    #[command(
+        after_help = "Examples:\n  ambient bug-report\n  ambient bug-report --namespace shop --node node-a --file shop.tar.gz\n\nThe archive lists what could not be read in errors.txt."
+    )]
+    BugReport(commands::bug_report::Arguments),
+    /// Finds misconfigurations in manifest files, in a cluster, or in a cluster after the files are applied
+    #[command(
+        after_help = "Examples:\n  ambient analyze --all-namespaces\n  ambient analyze policy.yaml --cluster\n  ambient analyze manifests/ --namespace shop --suppress 'UnknownSource=AuthorizationPolicy shop/jobs'\n  kubectl kustomize . | ambient analyze - --output json\n\nWithout a cluster, what the files do not define counts as missing. The exit status is 1 if there are warnings or errors, and 2 if the input could not be read."
     )]
     Analyze(analyze::Arguments),
     /// Manages waypoints, the L7 proxies of a namespace
@@ -147,35 +156,25 @@ enum Command {
 }
 
 fn main() -> ExitCode {
-    let result = match Arguments::parse().command {
-        Command::Ps {
-            kind,
-            namespace,
-            args,
-        } => ps::run(kind, namespace.as_deref(), &args),
-        Command::Explain {
-            source,
-            destination,
-            dry_run,
-            request,
-            args,
-        } => match &dry_run.policy {
-            Some(policy) => dry_run::run(policy, &dry_run, &args.ztunnels, args.output),
-            None => {
-                let pair = (source.as_deref(), destination.as_deref());
-                explain::run(
-                    (pair.0.unwrap_or_default(), pair.1.unwrap_or_default()),
-                    (&request, &dry_run),
-                    &args,
-                )
-            }
-        },
+    commands::completion::respond_to_shell(Arguments::command);
+    let result = match command_line::parse::<Arguments>(std::env::args_os().collect())
+        .unwrap_or_else(|error| error.exit())
+        .command
+    {
+        Command::Ps(arguments) => ps::run(&arguments),
+        Command::Explain(arguments) => explain::run(*arguments),
+        Command::Connectivity(action) => commands::connectivity::run(&action),
+        Command::Version(arguments) => commands::version::run(&arguments),
+        Command::ProxyStatus(arguments) => commands::proxy_status::run(arguments),
+        Command::ProxyConfig(arguments) => commands::proxy_config::run(arguments),
+        Command::LogLevel(arguments) => commands::log_level::run(&arguments),
+        Command::BugReport(arguments) => commands::bug_report::run(arguments),
         Command::Tap(arguments) => tap::run(arguments),
         Command::Top(arguments) => top::run(arguments),
         Command::Stat(arguments) => stat::run(&arguments),
         Command::Edges(arguments) => edges::run(&arguments),
         Command::Dashboard(arguments) => web::run(arguments),
-        Command::Check { args } => Ok(check::run(&args)),
+        Command::Check(arguments) => check::run(&arguments),
         Command::Analyze(arguments) => analyze::run(&arguments),
         Command::Waypoint(action) => waypoint::run(action),
         Command::NetworkPolicy(action) => commands::network_policies::run(&action),
@@ -184,11 +183,7 @@ fn main() -> ExitCode {
         Command::Workload(action) => workload::run(&action),
         Command::Migrate(source) => migrate::run(&source),
         Command::Inject(arguments) => commands::inject::run(&arguments),
-        Command::Completion { shell } => {
-            let mut script = Vec::new();
-            clap_complete::generate(shell, &mut Arguments::command(), "ambient", &mut script);
-            Ok((String::from_utf8_lossy(&script).into(), ExitCode::SUCCESS))
-        }
+        Command::Completion { shell } => commands::completion::script(shell),
     };
     match result {
         Ok((text, code)) => output::exit_code(output::print(&text), code),

@@ -19,10 +19,52 @@ pub(crate) type CommandResult = Result<(String, ExitCode), Error>;
 pub(crate) enum Output {
     Table,
     Json,
+    Yaml,
 }
 
-pub(crate) fn pretty_json(value: &Value) -> String {
-    format!("{value:#}\n")
+impl Output {
+    /// YAML if that is the format, and else JSON.
+    pub(crate) fn data(self, value: &Value) -> String {
+        match self {
+            Self::Yaml => serde_saphyr::to_string(value)
+                .expect("broken invariant: all JSON can be written as YAML"),
+            Self::Table | Self::Json => format!("{value:#}\n"),
+        }
+    }
+
+    /// One of many values: a YAML document, or a line of JSON.
+    pub(crate) fn stream_item(self, value: &Value) -> String {
+        match self {
+            Self::Yaml => format!("---\n{}", self.data(value)),
+            Self::Table | Self::Json => format!("{value}\n"),
+        }
+    }
+}
+
+/// The formats of a command that also has a wide table.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+pub(crate) enum Format {
+    Table,
+    Wide,
+    Json,
+    Yaml,
+}
+
+impl Format {
+    pub(crate) fn output(self) -> Output {
+        match self {
+            Self::Table | Self::Wide => Output::Table,
+            Self::Json => Output::Json,
+            Self::Yaml => Output::Yaml,
+        }
+    }
+}
+
+/// Prints the errors and returns the exit status.
+pub(crate) fn report_errors(errors: &[Error]) -> ExitCode {
+    errors
+        .iter()
+        .fold(ExitCode::SUCCESS, |_, error| report_error(error))
 }
 
 /// Replaces control characters, line breaks and bidirectional controls by `\uXXXX`, which is also valid inside a JSON
@@ -97,7 +139,7 @@ mod tests {
     #[test]
     fn escaped_json_has_the_same_value() {
         let value = json!({HOSTILE: [HOSTILE]});
-        let printed = escape_lines(&pretty_json(&value));
+        let printed = escape_lines(&Output::Json.data(&value));
         let is_plain = |c: char| c.is_ascii_graphic() || " \né".contains(c);
         assert!(printed.chars().all(is_plain), "{printed:?}");
         assert_eq!(serde_json::from_str::<Value>(&printed).unwrap(), value);

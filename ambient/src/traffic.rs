@@ -28,7 +28,7 @@ pub(crate) use self::rows::Row;
 #[cfg(test)]
 pub(crate) use self::sample::Path;
 pub(crate) use self::sample::{
-    DENIAL_FLAGS, GRPC_FAILURES, NO_ENDPOINT, Name, Peer, Reporter, Sample, Security,
+    GRPC_FAILURES, NO_ENDPOINT, Name, Peer, Reporter, Sample, Security, is_denial, refusal_status,
 };
 pub(crate) use self::stats::Stats;
 

@@ -2,8 +2,9 @@
 //! `ambient dashboard`: a read-only web view of the mesh on a loopback port.
 //!
 //! [`server`] speaks HTTP, applies the [`guard`] and serves the [`assets`]. [`api`] answers the JSON requests, whose
-//! types are in `web/api.d.ts`: [`mesh`] reads the proxies' configuration, and [`sampler`] their counters.
-//! [`dumps`], [`topology`], [`graph`], [`workload`], [`policies`], [`routes`] and [`denials`] are pure and build the responses.
+//! types are in `web/api.d.ts`: [`mesh`] reads the proxies' configuration, and [`sampler`] their counters, of which
+//! [`history`] keeps 15 minutes. [`live`] reads their taps.
+//! [`dumps`], [`topology`], [`graph`], [`workload`], [`policies`] and [`denials`] are pure and build the responses.
 
 mod api;
 mod assets;
@@ -16,9 +17,10 @@ mod explain;
 mod fixture;
 mod graph;
 mod guard;
+mod history;
+mod live;
 mod mesh;
 mod policies;
-mod routes;
 mod sampler;
 mod server;
 mod topology;

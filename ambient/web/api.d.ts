@@ -13,8 +13,13 @@ export interface Unread {
   cause: string;
 }
 
+export interface Timed {
+  /** When the mesh was read, in milliseconds since the Unix epoch. */
+  readAt: number;
+}
+
 /** The state of the background sampling. */
-export interface Sampling {
+export interface Sampling extends Timed {
   /** The first window is incomplete, so there are no rates yet. Ask again in a second. */
   sampling: boolean;
   /** The time that the figures cover. */
@@ -81,6 +86,8 @@ export interface GraphEdge extends Stats {
    * neighbouring pair. Traffic that reached no workload, as after a denial at a waypoint, ends earlier.
    */
   path: string[];
+  /** The hosts outside the mesh that it leads to. */
+  hosts: string[];
   source: Peer;
   destination: Peer;
   service: { namespace: string; name: string } | null;
@@ -155,12 +162,13 @@ export interface Workload extends Sampling {
   policies: Policy[];
   routes: Route[];
   certificates: Certificate[];
+  history: Point[];
 }
 
 /** GET /api/check: `ambient check --output json`. It can take several seconds. */
-export interface Check {
+export interface Check extends Timed {
   ok: boolean;
-  findings: { category: string; level: "ok" | "warning" | "failure"; message: string }[];
+  findings: { category: string; level: "ok" | "warning" | "failure"; message: string; code?: string; fix?: string }[];
 }
 
 export interface DenialPeer {
@@ -175,7 +183,9 @@ export interface DenialPeer {
 
 export interface Denial {
   unixMilliseconds: number;
-  proxy: { kind: "ztunnel" | "waypoint" | "gateway"; name: string };
+  proxy: { kind: "ztunnel" | "waypoint" | "gateway"; name: string; gateway: string };
+  /** An older proxy records none of it. `protocol` is "udp" or a request's scheme. */
+  call: { service?: string; port?: number; protocol?: string; method?: string; host?: string; path?: string };
   source: DenialPeer;
   destination: DenialPeer;
   /** NAMESPACE/NAME and rule number of the deciding rule; null if no single rule decided. */
@@ -188,21 +198,90 @@ export interface Denial {
 }
 
 /** GET /api/denials: newest first, at most 200. */
-export interface Denials {
+export interface Denials extends Timed {
   denials: Denial[];
   unread: Unread[];
 }
 
 /**
- * GET /api/explain?source=&destination=[&method=][&path=][&header=NAME:VALUE]...
- * The source is NAMESPACE/POD, NAMESPACE/deploy/NAME or an address. The destination is a service name, an address or
- * NAMESPACE/POD, with :PORT if it has several. Empty optional fields count as absent. A waypoint on the path is asked
- * about the request. 400 for bad input or an unknown name.
+ * GET /api/explain?source=&destination=[&method=][&path=][&gateway=][&header=NAME:VALUE]...
+ * The fields are the arguments of `ambient explain`. An empty one counts as absent. 400 for bad input or an unknown name.
  */
 export interface Explanation {
   allowed: boolean;
+  verdict: "allowed" | "notAllowed" | "unknown";
   /** The last line of `ambient explain`, such as "NOT ALLOWED: denied by policy shop/no rule 0". */
   result: string;
   /** The lines before it. A line with `nested` belongs to the last line without. */
   lines: { label: string; value: string; nested: boolean }[];
+}
+
+/** GET /api/about. */
+export interface About {
+  /** The kubeconfig context or the lab. */
+  context: string | null;
+}
+
+/** The rates per second, and the latencies in milliseconds, of the window that ends at `time`. */
+export interface Point {
+  time: number;
+  requests: number;
+  failedRequests: number;
+  deniedRequests: number;
+  connections: number;
+  failedConnections: number;
+  deniedConnections: number;
+  p50: number | null;
+  p99: number | null;
+}
+
+/** A row of `ambient stat --output json`. */
+export interface Row extends Stats {
+  namespace: string;
+  name: string;
+  meshed: { meshed: number; total: number } | null;
+}
+
+/** An entry of ztunnel's /debug/external, summed over the nodes. */
+export interface ExternalHost {
+  namespace: string;
+  workload: string;
+  host: string;
+  port: number;
+  connections: number;
+  failed: number;
+  idleSeconds: number;
+}
+
+/** GET /api/overview[?namespace=NAMESPACE]: the namespaces, or the workloads of one. */
+export interface Overview extends Sampling {
+  rows: Row[];
+  externalHosts: ExternalHost[];
+  history: Point[];
+}
+
+/** An event of `ambient tap --output json`. Only a connection has `event`. */
+export interface LiveEvent {
+  id: number;
+  denied: boolean;
+  unixMilliseconds: number;
+  event?: "closed" | "denied" | "failed";
+  client: { namespace?: string; workload?: string; address?: string };
+  server: LiveEvent["client"];
+  service?: string;
+  authority?: string;
+  method?: string;
+  path?: string;
+  status?: number;
+  grpcStatus?: number;
+  milliseconds?: number;
+  latencyMilliseconds?: number;
+  error?: string;
+}
+
+/** GET /api/live[?resource=KIND/NAMESPACE/NAME]: newest first, at most 200. The first request starts the taps. */
+export interface Live extends Timed {
+  events: LiveEvent[];
+  skipped: number;
+  unread: Unread[];
 }

@@ -1,12 +1,16 @@
 // SPDX-License-Identifier: Apache-2.0
 // The entry point: shows the view that the URL names.
 
+import { showAge } from "./age.js";
 import { checksPage } from "./checks.js";
+import { get } from "./client.js";
 import { denialsPage } from "./denials.js";
 import { html } from "./dom.js";
 import { explainPage } from "./explain.js";
 import { graphPage } from "./graph-page.js";
+import { livePage } from "./live.js";
 import { current, link } from "./location.js";
+import { namespacesPage } from "./namespaces.js";
 import { empty, heading } from "./page.js";
 import { workloadPage } from "./workload.js";
 
@@ -19,6 +23,8 @@ import { workloadPage } from "./workload.js";
 /** @type {Map<string, {title: string, start: View}>} */
 const VIEWS = new Map([
   ["graph", { title: "Service graph", start: graphPage }],
+  ["namespaces", { title: "Namespaces", start: namespacesPage }],
+  ["live", { title: "Live", start: livePage }],
   ["workload", { title: "Workload", start: workloadPage }],
   ["checks", { title: "Checks", start: checksPage }],
   ["denials", { title: "Denials", start: denialsPage }],
@@ -42,6 +48,7 @@ function navigate() {
   document.title = `${title} · Culvert`;
   for (const tab of document.querySelectorAll("nav a")) tab.ariaCurrent = tab.getAttribute("href") === link(view) ? "page" : null;
   main.replaceChildren();
+  showAge(undefined);
   main.dataset.view = view;
   if (shown) {
     shown.stop.abort();
@@ -59,3 +66,4 @@ document.getElementById("skip")?.addEventListener("click", (event) => {
 });
 addEventListener("hashchange", navigate);
 navigate();
+get("about", new URLSearchParams(), new AbortController().signal).then(({ data }) => document.getElementById("context")?.append(html("strong", {}, data?.context)));

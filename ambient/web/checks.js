@@ -4,7 +4,8 @@
 import { poll } from "./client.js";
 import { html, update } from "./dom.js";
 import { count } from "./format.js";
-import { badge, empty, heading, section, status, table } from "./page.js";
+import { badge, empty, heading, section, status } from "./page.js";
+import { table } from "./table.js";
 
 const LEVELS = /** @type {const} */ (["failure", "warning", "ok"]);
 const TONES = /** @type {const} */ ({ failure: "bad", warning: "warning", ok: "good" });
@@ -28,9 +29,9 @@ function results({ findings }) {
     section(
       "Findings",
       table("Findings", groups.flat(), ({ category, message }) => `${category} ${message}`, [
-        { title: "Result", cell: ({ level }) => badge(TONES[level], level) },
+        { title: "Result", value: ({ level }) => LEVELS.indexOf(level), cell: ({ level }) => badge(TONES[level], level) },
         { title: "Category", cell: ({ category }) => html("span", { class: "nowrap" }, category) },
-        { title: "Finding", cell: ({ message }) => html("span", { class: "prose" }, message) },
+        { title: "Finding", cell: ({ message, code, fix }) => [html("span", { class: "prose" }, message), code && html("small", {}, `${code}. Fix: ${fix}.`)] },
       ]),
     ),
   ];

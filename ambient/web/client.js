@@ -1,12 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
 // Requests to the JSON API of `ambient dashboard`, and polling.
 
+import { showAge } from "./age.js";
+
 const REQUEST_TIMEOUT_MS = 60_000;
 
 /**
  * @typedef {object} Responses
  * @property {import("./api.d.ts").Graph} graph
  * @property {import("./api.d.ts").Workload} workload
+ * @property {import("./api.d.ts").Overview} overview
+ * @property {import("./api.d.ts").Live} live
+ * @property {import("./api.d.ts").About} about
  * @property {import("./api.d.ts").Check} check
  * @property {import("./api.d.ts").Denials} denials
  * @property {import("./api.d.ts").Explanation} explain
@@ -39,11 +44,11 @@ export async function get(name, parameters, signal) {
 
 /**
  * Calls `show` at once and after each request, until the signal aborts. No request is sent while the tab is hidden.
- * @template {keyof Responses} K
- * @param {{name: K, parameters?: URLSearchParams, intervalMs: number, signal: AbortSignal}} request
+ * @template {Exclude<keyof Responses, "about" | "explain">} K
+ * @param {{name: K, parameters?: URLSearchParams, intervalMs: number, signal: AbortSignal, isPaused?: () => boolean}} request
  * @param {(state: State<Responses[K]>) => void} show
  */
-export async function poll({ name, parameters = new URLSearchParams(), intervalMs, signal }, show) {
+export async function poll({ name, parameters = new URLSearchParams(), intervalMs, signal, isPaused }, show) {
   /** @type {State<Responses[K]>} */
   let state = {};
   show(state);
@@ -52,9 +57,11 @@ export async function poll({ name, parameters = new URLSearchParams(), intervalM
       await new Promise((resolve) => document.addEventListener("visibilitychange", resolve, { once: true, signal }));
       continue;
     }
-    state = { data: state.data, ...(await get(name, parameters, signal)) };
+    const response = await get(name, parameters, signal);
     if (signal.aborted) return;
+    if (!isPaused?.()) state = { data: state.data, ...response };
     show(state);
+    showAge(state.data?.readAt);
     await new Promise((resolve) => setTimeout(resolve, intervalMs));
   }
 }

@@ -5,7 +5,8 @@ import { poll } from "./client.js";
 import { html, update } from "./dom.js";
 import { dateTime, qualified } from "./format.js";
 import { link } from "./location.js";
-import { empty, heading, section, status, table } from "./page.js";
+import { empty, heading, section, status } from "./page.js";
+import { table } from "./table.js";
 import { workloadLink } from "./traffic.js";
 
 /** @import {Denial, DenialPeer} from "./api.d.ts" */
@@ -36,7 +37,7 @@ function denialTable(denials) {
   /** @type {Map<string, Denial & {key: string, times: number}>} */
   const groups = new Map();
   for (const denial of denials) {
-    const key = JSON.stringify([host(denial.source.address), denial.destination.address, denial.proxy.name, denial.reason]);
+    const key = JSON.stringify([host(denial.source.address), denial.destination.address, denial.call, denial.proxy.name, denial.reason]);
     const group = groups.get(key) ?? { ...denial, key, times: 0 };
     group.times += 1;
     groups.set(key, group);
@@ -45,10 +46,11 @@ function denialTable(denials) {
   const age = (/** @type {Denial} */ denial) => Math.floor(((denials[0]?.unixMilliseconds ?? 0) - denial.unixMilliseconds) / 60_000);
   const rows = [...groups.values()].sort((a, b) => age(a) - age(b) || a.key.localeCompare(b.key));
   return table("Recent denials", rows, (row) => row.key, [
-    { title: "Last seen", cell: (row) => dateTime(row.unixMilliseconds) },
+    { title: "Last seen", value: (row) => row.unixMilliseconds, cell: (row) => dateTime(row.unixMilliseconds) },
     { title: "Count", numeric: true, cell: (row) => String(row.times) },
     { title: "Source", cell: ({ source }) => [peer(source), html("small", {}, source.identity ?? "no identity")] },
     { title: "Destination", cell: ({ destination }) => [peer(destination), html("small", {}, destination.address)] },
+    { title: "Call", cell: ({ call }) => [call.method && html("code", {}, `${call.method} ${call.path}`), !!call.port && html(call.method ? "small" : "span", { class: "nowrap" }, `${call.protocol ?? "tcp"}, port ${call.port}`)] },
     { title: "Deciding rule", cell: decision },
     { title: "Proxy", cell: ({ proxy }) => [proxy.kind, html("small", {}, proxy.name)] },
     { title: "Action", cell: explainLink },
@@ -69,9 +71,10 @@ function decision({ policy, rule, allowPolicies, reason }) {
 }
 
 /** @param {Denial} denial */
-function explainLink({ source, destination, proxy }) {
-  const hasPort = host(destination.address) !== destination.address;
-  const missing = proxy.kind !== "ztunnel" ? "request" : hasPort ? null : "port";
-  const href = link("explain", { source: host(source.address), destination: destination.address, missing });
+function explainLink({ source, destination, proxy, call }) {
+  const isIngress = proxy.kind === "gateway";
+  const name = host((isIngress && call.host) || destination.address);
+  const target = call.port ? `${name.includes(":") ? `[${name}]` : name}:${call.port}/${call.protocol ?? "tcp"}` : destination.address;
+  const href = link("explain", { source: host(source.address), destination: target, method: call.method, path: call.path, host: call.host, gateway: isIngress ? proxy.gateway : null });
   return html("a", { href, "aria-label": `Explain ${qualified(source) || source.address} to ${qualified(destination) || destination.address}` }, "Explain");
 }

@@ -49,3 +49,8 @@ export function qualified({ namespace, name }) {
 export function dateTime(time) {
   return new Date(time).toLocaleString(undefined, { dateStyle: "medium", timeStyle: "medium" });
 }
+
+/** @param {number} seconds */
+export function age(seconds) {
+  return seconds < 120 ? `${Math.round(seconds)} s ago` : `${Math.round(seconds / 60)} min ago`;
+}

@@ -66,9 +66,9 @@ export class Canvas {
     if (topology !== this.#topology) {
       this.#topology = topology;
       this.#layout = arrange(drawing);
-      const labels = drawing.arrows.flatMap(({ id, labelled }) => {
+      const labels = drawing.arrows.flatMap(({ id }) => {
         const label = this.#layout.edges.get(id)?.label;
-        return labelled && label ? [{ id, ...label }] : [];
+        return label ? [{ id, ...label }] : [];
       });
       this.#stops = [...[...this.#layout.nodes].map(([id, { x, y }]) => ({ id, x, y })), ...labels].sort((a, b) => a.x - b.x || a.y - b.y);
       if (this.#fitted) this.fit();

@@ -5,7 +5,7 @@ import { html } from "./dom.js";
 import { count, duration, qualified } from "./format.js";
 import { changed, link } from "./location.js";
 import { badge, facts } from "./page.js";
-import { badges, edgeKey, figures, hasPage, peerLink, summarize } from "./traffic.js";
+import { badges, edgeKey, figures, hasPage, hostNames, peerLink, summarize } from "./traffic.js";
 
 /** @import {GraphEdge} from "./api.d.ts" */
 /** @import {Arrow, DrawnNode} from "./graph-model.js" */
@@ -68,11 +68,12 @@ function describeNode(node) {
  */
 function describeEdge(edge, brief, windowSeconds) {
   const latency = edge.requests?.latencyMs;
-  const destination = edge.destination.workload === "unknown" && edge.service ? qualified(edge.service) : peerLink(edge.destination);
+  const destination = edge.destination.workload === "unknown" && edge.service ? qualified(edge.service) : hostNames(edge) || peerLink(edge.destination);
+  const way = [edge.service ? `service ${edge.service.name}` : "by address", ...edge.hops.map((hop) => `through ${hop.name}`)].join(", ");
   return html(
     "li",
     { "data-key": edgeKey(edge) },
-    html("div", {}, peerLink(edge.source), " → ", destination),
+    html("div", {}, peerLink(edge.source), " → ", destination, html("small", {}, way)),
     html("div", { class: "muted" }, ...badges(edge, windowSeconds), summarize([edge], windowSeconds).rate, brief && latency && `, p95 ${duration(latency.p95)}`),
     !brief && figures(edge),
     !brief && html("div", { class: "stacked" }, facts([["Client identity", edge.source.identity ?? "none"], ["Server identity", edge.destination.identity ?? "none"]])),

@@ -24,7 +24,7 @@ export function arrange({ nodes, arrows }) {
   const name = (/** @type {string} */ id) => names.get(id) ?? "";
   const connected = new Set(arrows.flatMap((arrow) => [arrow.source.id, arrow.target.id]));
   for (const node of nodes) if (connected.has(node.id)) graph.setNode(name(node.id), { ...(node.kind === "waypoint" ? HOP : NODE) });
-  for (const { source, target, labelled } of arrows) graph.setEdge(name(source.id), name(target.id), labelled ? { ...LABEL } : { weight: 4 });
+  for (const { source, target } of arrows) graph.setEdge(name(source.id), name(target.id), { ...LABEL });
   if (arrows.length > 0) layout(graph);
 
   /** @type {(id: string) => Box} */
@@ -37,7 +37,7 @@ export function arrange({ nodes, arrows }) {
     const points = graph.edge(name(arrow.source.id), name(arrow.target.id)).points.slice(1, -1);
     const [source, target] = [box(arrow.source.id), box(arrow.target.id)];
     const { x = points[0]?.x, y = points[0]?.y } = graph.edge(name(arrow.source.id), name(arrow.target.id));
-    result.edges.set(arrow.id, { path: curve(source, points, target, arrow.labelled ? x : null), label: { x, y } });
+    result.edges.set(arrow.id, { path: curve(source, points, target, x), label: { x, y } });
   }
 
   const alone = nodes.filter((node) => !connected.has(node.id));
@@ -58,7 +58,7 @@ export function arrange({ nodes, arrows }) {
  * @param {Box} source
  * @param {Point[]} between
  * @param {Box} target
- * @param {number | null} labelX
+ * @param {number} labelX
  */
 function curve(source, between, target, labelX) {
   const direction = Math.sign(target.x - source.x);

@@ -1,7 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 // Turns the API's graph into what is drawn: applies the filters, and groups nodes by namespace when there are too many.
-// A service and its only workload of the same name are one node. A waypoint is drawn once in front of each destination, because
-// one node for all of them would hide who calls whom.
+// A service and its only workload of the same name are one node.
 
 import { qualified } from "./format.js";
 import { edgeKey, summarize } from "./traffic.js";
@@ -10,7 +9,7 @@ import { edgeKey, summarize } from "./traffic.js";
 /** @typedef {{namespace: string, search: string, focus: string, idle: boolean, problems: boolean}} Filter */
 /** @typedef {{nodes: GraphNode[], edges: GraphEdge[], idle: GraphNode[], hiddenIdle: number, matches: (node: GraphNode) => boolean}} Selection */
 /** @typedef {{id: string, kind: NodeKind | "namespace", namespace: string, name: string, members: Set<GraphNode>, edges: Set<GraphEdge>}} DrawnNode */
-/** @typedef {{id: string, source: DrawnNode, target: DrawnNode, labelled: boolean, edges: Set<GraphEdge>}} Arrow */
+/** @typedef {{id: string, source: DrawnNode, target: DrawnNode, edges: Set<GraphEdge>}} Arrow */
 /** @typedef {{nodes: DrawnNode[], arrows: Arrow[], grouped: boolean}} Drawing */
 
 /** Beyond these, a drawing is hard to read and slow to lay out. */
@@ -34,6 +33,7 @@ export function select(graph, filter) {
   const matching = new Set(graph.nodes.filter(matches).map((node) => node.id));
   const edges = graph.edges
     .filter((edge) => edge.path.some((id) => matching.has(id)))
+    .filter((edge) => filter.idle || graph.sampling || edge.active)
     .filter((edge) => !filter.problems || summarize([edge], graph.windowSeconds).problems.length > 0)
     .map((edge) => ({ edge, id: edgeKey(edge) }))
     .sort(byId)
@@ -78,13 +78,12 @@ function build(selection, isGrouped) {
   /** @type {Map<string, Arrow>} */
   const arrows = new Map();
 
-  /** @type {(member: GraphNode, next?: DrawnNode) => DrawnNode} */
-  const drawnNode = (member, next) => {
+  /** @type {(member: GraphNode) => DrawnNode} */
+  const drawnNode = (member) => {
     const { id, kind, namespace, name } = serviceOf.get(member) ?? member;
     /** @type {Omit<DrawnNode, "members" | "edges">} */
     let shown = { id, kind, namespace, name };
     if (isGrouped(member)) shown = { id: `namespace ${namespace}`, kind: "namespace", namespace, name: namespace || "external" };
-    else if (kind === "waypoint" && next) shown.id = `${id} to ${next.id}`;
     const node = nodes.get(shown.id) ?? { ...shown, members: new Set(), edges: new Set() };
     nodes.set(node.id, node);
     node.members.add(member);
@@ -95,13 +94,11 @@ function build(selection, isGrouped) {
     /** @type {DrawnNode | undefined} */
     let target;
     for (const member of edge.path.flatMap((id) => known.get(id) ?? []).reverse()) {
-      const source = drawnNode(member, target);
+      const source = drawnNode(member);
       source.edges.add(edge);
       if (target && target !== source) {
         const id = `${source.id} > ${target.id}`;
-        // The arrow that leaves a waypoint repeats the figures of those that enter it.
-        const labelled = source.kind !== "waypoint" || member.id === edge.path[0];
-        const arrow = arrows.get(id) ?? { id, source, target, labelled, edges: new Set() };
+        const arrow = arrows.get(id) ?? { id, source, target, edges: new Set() };
         arrows.set(id, arrow);
         arrow.edges.add(edge);
       }

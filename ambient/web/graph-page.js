@@ -8,7 +8,8 @@ import { Canvas } from "./graph-canvas.js";
 import { details } from "./graph-details.js";
 import { draw, MAX_ARROWS, MAX_NODES, select } from "./graph-model.js";
 import { changed, current, link } from "./location.js";
-import { empty, loading, section, status, table } from "./page.js";
+import { empty, loading, section, status } from "./page.js";
+import { table } from "./table.js";
 import { edgeTable, hasPage, workloadLink } from "./traffic.js";
 
 /** @import {Graph} from "./api.d.ts" */
@@ -134,7 +135,7 @@ function limitNotice(drawing) {
 function emptyState(graph, filter, { hiddenIdle }) {
   if (graph.sampling && graph.edges.length === 0) return loading("Reading the proxies' counters…");
   if (graph.nodes.length === 0) return empty("The mesh has no workloads", "Add a namespace with the label ", html("code", {}, "istio.io/dataplane-mode=ambient"), ".");
-  if (hiddenIdle > 0) return empty("No traffic yet", "Calls appear here within seconds. ", html("a", { href: changed({ idle: "1" }) }, "Show idle services and workloads"));
+  if (hiddenIdle > 0) return empty("No recent traffic", "Calls appear here within seconds. ", html("a", { href: changed({ idle: "1" }) }, "Show idle services and workloads"));
   return empty(filter.problems ? "No errors, denials or plaintext traffic" : "Nothing matches the filters", html("a", { href: link("graph") }, "Clear the filters"));
 }
 
@@ -146,13 +147,13 @@ function emptyState(graph, filter, { hiddenIdle }) {
 function tables(graph, { edges, idle }, rows) {
   const more = (/** @type {number} */ total) =>
     total > rows && html("p", { class: "more" }, `${rows} of ${total} rows. `, html("a", { href: changed({ rows: String(rows + PAGE_ROWS) }) }, "Show more"));
-  const idleTable = table("Idle", idle.slice(0, rows), (node) => node.id, [
+  const idleTable = table("Idle", idle, (node) => node.id, [
     { title: "Name", cell: (node) => (hasPage(node) ? workloadLink(node) : qualified(node)) },
     { title: "Kind", cell: (node) => node.kind },
     { title: "Pods", numeric: true, cell: (node) => String(node.pods) },
-  ]);
+  ], rows);
   return [
-    edges.length > 0 && section("Traffic", edgeTable("Traffic", edges.slice(0, rows), graph.windowSeconds), more(edges.length)),
+    edges.length > 0 && section("Traffic", edgeTable("Traffic", edges, graph.windowSeconds, rows), more(edges.length)),
     idle.length > 0 && section("Idle", idleTable, more(idle.length)),
   ];
 }

@@ -69,9 +69,7 @@ export function nodeShape(node, box, windowSeconds) {
  * @param {number} windowSeconds
  */
 export function arrowShape(arrow, { path, label }, windowSeconds) {
-  // What a waypoint denies does not leave it.
-  const edges = [...arrow.edges].filter(({ requests }) => arrow.labelled || !requests?.denied || requests.denied < requests.count);
-  const { perSecond, rate, active, plaintext, problems } = summarize(edges, windowSeconds);
+  const { perSecond, rate, active, plaintext, problems } = summarize([...arrow.edges], windowSeconds);
   const tone = problems[0]?.tone ?? (active ? "neutral" : "idle");
   const width = Math.min(6, 1 + 1.2 * Math.log10(1 + perSecond));
   const name = [`${qualified(arrow.source)} to ${qualified(arrow.target)}`, rate, ...problems.map((problem) => problem.text)].filter(Boolean).join(", ");
@@ -81,8 +79,8 @@ export function arrowShape(arrow, { path, label }, windowSeconds) {
     svg("title", {}, name),
     svg("path", { class: "target", d: path }),
     svg("path", { class: "line", d: path, "stroke-width": width.toFixed(1), "marker-end": `url(#head-${tone})` }),
-    arrow.labelled && svg("text", { x: label.x, y: label.y - 8 }, rate),
-    ...(arrow.labelled ? problems : []).map(({ tone, text }, row) => svg("text", { class: `problem ${tone}`, x: label.x, y: label.y + 17 + 13 * row }, text)),
+    svg("text", { x: label.x, y: label.y - 8 }, rate),
+    ...problems.map(({ tone, text }, row) => svg("text", { class: `problem ${tone}`, x: label.x, y: label.y + 17 + 13 * row }, text)),
   );
 }
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-// The parts that pages share: headings, tables, and the loading, empty and error states.
+// The parts that pages share: headings, lists, and the loading, empty and error states.
 
 import { html } from "./dom.js";
 import { count } from "./format.js";
@@ -68,29 +68,6 @@ export function status({ data, error }, subject) {
         html("summary", {}, `${count(unread.length, "source")} could not be read, so this page may be incomplete.`),
         html("ul", {}, ...unread.map(({ target, cause }) => html("li", {}, html("strong", {}, target), `: ${cause}`))),
       ),
-  );
-}
-
-/**
- * @template T
- * @typedef {{title: string, numeric?: boolean, cell: (row: T) => Child | Child[]}} Column
- */
-
-/**
- * @template T
- * @param {string} label
- * @param {T[]} rows
- * @param {(row: T) => string} key Identifies a row across refreshes.
- * @param {Column<T>[]} columns
- */
-export function table(label, rows, key, columns) {
-  const head = columns.map((column) => html("th", { scope: "col", class: column.numeric && "numeric" }, column.title));
-  const cells = (/** @type {T} */ row) => columns.map((column) => html("td", { class: column.numeric && "numeric" }, ...[column.cell(row)].flat()));
-  const body = rows.map((row) => html("tr", { "data-key": key(row) }, ...cells(row)));
-  return html(
-    "div",
-    { class: "scroll" },
-    html("table", { "aria-label": label }, html("thead", {}, html("tr", {}, ...head)), html("tbody", {}, ...body)),
   );
 }
 

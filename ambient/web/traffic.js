@@ -4,13 +4,15 @@
 import { html } from "./dom.js";
 import { duration, number, percent, qualified, throughput } from "./format.js";
 import { link } from "./location.js";
-import { badge, facts, table } from "./page.js";
+import { badge, facts } from "./page.js";
+import { table } from "./table.js";
 
 /** @import {GraphEdge, GraphNode, Stats} from "./api.d.ts" */
 /** @typedef {{tone: import("./page.js").Tone, text: string}} Problem */
 
 /** From this share of failed requests or connections, errors are red instead of amber. */
 export const HIGH_ERROR_RATIO = 0.05;
+const MAX_HOSTS = 10;
 /** The names of peers that have no workload page. */
 const NO_WORKLOAD = ["unknown", "(no endpoint)"];
 
@@ -24,9 +26,9 @@ export function summarize(edges, windowSeconds) {
   for (const { requests, tcp } of edges) {
     if (requests?.count) {
       requestRate += requests.perSecond;
-      attempts += requests.count;
+      attempts += Math.max(requests.count, requests.denied + (tcp?.denied ?? 0));
       failures += requests.failures;
-      denied += requests.denied;
+      denied += requests.denied + (tcp?.denied ?? 0);
     } else if (tcp) {
       connectionRate += tcp.opened / (windowSeconds || 1);
       open += tcp.open;
@@ -83,6 +85,11 @@ export function peerLink({ namespace, workload }) {
 }
 
 /** @param {GraphEdge} edge */
+export function hostNames({ hosts }) {
+  return hosts.length > MAX_HOSTS ? `${hosts.slice(0, MAX_HOSTS).join(", ")} and ${hosts.length - MAX_HOSTS} more` : hosts.join(", ");
+}
+
+/** @param {GraphEdge} edge */
 export function edgeKey(edge) {
   return JSON.stringify([edge.path, edge.source.identity, edge.destination.identity, edge.security]);
 }
@@ -100,20 +107,21 @@ export function badges(edge, windowSeconds) {
  * @param {string} label
  * @param {GraphEdge[]} edges
  * @param {number} windowSeconds
+ * @param {number} [limit]
  */
-export function edgeTable(label, edges, windowSeconds) {
-  /** @type {(title: "p50" | "p95" | "p99") => import("./page.js").Column<GraphEdge>} */
-  const latency = (title) => ({ title, numeric: true, cell: ({ requests }) => (requests?.latencyMs ? duration(requests.latencyMs[title]) : "–") });
+export function edgeTable(label, edges, windowSeconds, limit) {
+  /** @type {(title: "p50" | "p95" | "p99") => import("./table.js").Column<GraphEdge>} */
+  const latency = (title) => ({ title, numeric: true, value: ({ requests }) => requests?.latencyMs?.[title], cell: ({ requests }) => (requests?.latencyMs ? duration(requests.latencyMs[title]) : "–") });
   return table(label, edges, edgeKey, [
     { title: "Source", cell: (edge) => peerLink(edge.source) },
     { title: "Via", cell: (edge) => edge.hops.map((hop) => (hop.name === hop.kind ? hop.kind : `${hop.kind} ${hop.name}`)).join(", ") || "–" },
     { title: "Service", cell: (edge) => (edge.service ? qualified(edge.service) : "–") },
-    { title: "Destination", cell: (edge) => (NO_WORKLOAD.includes(edge.destination.workload) ? "–" : peerLink(edge.destination)) },
+    { title: "Destination", cell: (edge) => (NO_WORKLOAD.includes(edge.destination.workload) ? hostNames(edge) || "–" : peerLink(edge.destination)) },
     { title: "Status", cell: (edge) => badges(edge, windowSeconds) },
-    { title: "Rate", numeric: true, cell: (edge) => summarize([edge], windowSeconds).rate },
-    { title: "Success", numeric: true, cell: ({ requests }) => (typeof requests?.successRate === "number" ? percent(requests.successRate) : "–") },
+    { title: "Rate", numeric: true, value: (edge) => summarize([edge], windowSeconds).perSecond, cell: (edge) => summarize([edge], windowSeconds).rate },
+    { title: "Success", numeric: true, value: ({ requests }) => requests?.successRate, cell: ({ requests }) => (typeof requests?.successRate === "number" ? percent(requests.successRate) : "–") },
     latency("p50"),
     latency("p95"),
     latency("p99"),
-  ]);
+  ], limit);
 }

@@ -1,11 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
 // The page of one workload: figures, callers, callees, policies, routes, certificates and pods.
 
+import { charts } from "./charts.js";
 import { poll } from "./client.js";
 import { html, update } from "./dom.js";
 import { count, dateTime, qualified } from "./format.js";
 import { current, link } from "./location.js";
-import { badge, empty, heading, lines, loading, section, status, table } from "./page.js";
+import { badge, empty, heading, lines, loading, section, status } from "./page.js";
+import { table } from "./table.js";
 import { edgeTable, figures } from "./traffic.js";
 
 /** @import {Certificate, GraphEdge, Pod, Policy, Route, Workload} from "./api.d.ts" */
@@ -27,11 +29,13 @@ function describe({ node, services }) {
     node.inMesh ? badge("good", "in the mesh") : badge("neutral", "not in the mesh"),
     [node.kind, count(node.pods, "pod"), ...services.map((service) => `service ${service.name}`), ""].join(" · "),
     html("a", { href: link("graph", { focus: qualified(node) }), "data-key": "graph" }, "Show in the graph"),
+    " · ",
+    html("a", { href: link("live", { resource: `workload/${qualified(node)}` }), "data-key": "live" }, "Live requests"),
   ];
 }
 
 /** @param {Workload} workload */
-function sections({ node, sampling, windowSeconds, inbound, outbound, policies, routes, certificates, pods }) {
+function sections({ node, sampling, windowSeconds, inbound, outbound, policies, routes, certificates, pods, history, readAt }) {
   /** @type {(title: string, list: GraphEdge[]) => Element} */
   const edges = (title, list) => section(title, list.length > 0 ? edgeTable(title, list, windowSeconds) : empty(`No ${title.toLowerCase()} were seen`));
   const tiles = node.requests || node.tcp ? html("div", { class: "tiles" }, figures(node)) : empty("No inbound traffic");
@@ -41,6 +45,7 @@ function sections({ node, sampling, windowSeconds, inbound, outbound, policies, 
       sampling ? loading("Measuring the first rates…") : tiles,
       !sampling && html("p", { class: "more" }, `Over the last ${Math.round(windowSeconds)} s.`, !node.requests && " Only waypoints and gateways measure requests."),
     ),
+    charts({ history, readAt }),
     edges("Callers", inbound),
     edges("Callees", outbound),
     section("Policies", policies.length > 0 ? policyTable(policies) : empty("No authorization policy applies")),
@@ -81,8 +86,8 @@ function certificateTable(certificates) {
     { title: "Identity", cell: ({ identity, serial }) => [html("code", {}, identity), serial && html("small", {}, `Serial number ${serial}`)] },
     { title: "Proxy", cell: ({ proxy }) => proxy },
     { title: "State", cell: ({ state, validUntil }) => (validUntil && Date.parse(validUntil) < Date.now() ? badge("bad", "Expired") : state) },
-    { title: "Valid from", cell: ({ validFrom }) => (validFrom ? dateTime(validFrom) : "–") },
-    { title: "Valid until", cell: ({ validUntil }) => (validUntil ? dateTime(validUntil) : "–") },
+    { title: "Valid from", value: ({ validFrom }) => Date.parse(validFrom ?? ""), cell: ({ validFrom }) => (validFrom ? dateTime(validFrom) : "–") },
+    { title: "Valid until", value: ({ validUntil }) => Date.parse(validUntil ?? ""), cell: ({ validUntil }) => (validUntil ? dateTime(validUntil) : "–") },
   ]);
 }
 

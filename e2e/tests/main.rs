@@ -20,6 +20,7 @@ mod link;
 mod manual;
 mod network_policies;
 mod networks;
+mod operator;
 mod outages;
 mod pods;
 mod policy;

@@ -7,9 +7,10 @@ use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use admin_api::istiod::resources::Entry;
-use admin_api::istiod::{AffectedTraffic, Problems};
+use admin_api::istiod::{AffectedTraffic, Finding, Problems};
 use cluster::{Diagnostic, Severity};
 use http::StatusCode;
+use model::finding;
 use model::output::xds::{ResourceType, describe};
 use ops::admin::{AdminRequest, AdminResponse, Routes, json, text};
 use ops::health::Readiness;
@@ -30,6 +31,7 @@ pub(crate) fn monitoring(state: &SharedState, readiness: Readiness, metrics: Met
     Routes::new()
         .readiness(readiness)
         .metrics(metrics)
+        .get("/build", |_| text(StatusCode::OK, build_info::version!()))
         .get("/version", |_| text(StatusCode::OK, istioctl::VERSION))
         .get("/ready", move |_| match ready.report() {
             Ok(body) => text(StatusCode::OK, body),
@@ -120,12 +122,28 @@ fn problems(state: &SharedState) -> Problems {
     let (notes, source): (Vec<_>, Vec<_>) = source_problems.iter().partition(is_note);
     let [notes, source] =
         [notes, source].map(|list| list.iter().map(ToString::to_string).collect::<Vec<_>>());
+    let mut findings = Vec::new();
     let (mut objects, mut affects) = (BTreeMap::new(), BTreeMap::new());
     {
         let index = state.index.read();
-        for (object, findings) in index.findings() {
-            let findings: Vec<_> = findings.iter().map(ToString::to_string).collect();
-            objects.insert(object.to_string(), findings);
+        for (object, mut found) in index.findings_from(finding::Severity::Info) {
+            findings.extend(found.iter().map(|one| Finding {
+                object: object.to_string(),
+                field: one.field.clone(),
+                message: one.reason.clone(),
+                code: one.code.name().to_owned(),
+                severity: one.code.severity().as_str().to_owned(),
+                fix: one.code.fix().to_owned(),
+            }));
+            found.retain(|one| one.code.severity() > finding::Severity::Info);
+            if found.is_empty() {
+                continue;
+            }
+
+            objects.insert(
+                object.to_string(),
+                found.iter().map(ToString::to_string).collect(),
+            );
 
             let affected = index.affected_by(&object);
             let affected = AffectedTraffic {
@@ -140,6 +158,7 @@ fn problems(state: &SharedState) -> Problems {
         source,
         notes,
         objects,
+        findings,
         affects,
         clients,
         unknown: state.unknown_inputs.report(),

@@ -62,6 +62,14 @@ const ROUTE_KINDS: [Kind; 6] = [
 /// How often policies are checked for different decisions while an Istio ztunnel is connected, and unknown remote
 /// clusters for having been read or unlinked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
+/// The check of policy rules is a full scan. It starts again after this many times its duration at the earliest.
+const RULE_CHECK_PAUSE: u32 = 100;
+
+struct RuleCheck {
+    /// The time of the last batch of objects, and the generation of the resources.
+    inputs: (Instant, u64),
+    next_after: Instant,
+}
 
 /// The state shared by all components of the control plane.
 #[derive(Debug, Clone)]
@@ -227,6 +235,7 @@ impl Controller {
         let mut published = Instant::now();
         let mut periodic = tokio::time::interval(CHECK_INTERVAL);
         periodic.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
+        let mut rule_check = None;
         let mut mixed_checked = None;
         loop {
             let batch = tokio::select! {
@@ -273,6 +282,7 @@ impl Controller {
                         self.publish_changes(changes);
                     }
                     self.check_mixed_ztunnels(&mut mixed_checked);
+                    self.check_rules(&mut rule_check, published);
                     let unknown = remote::unknown_clusters(&self.state);
                     self.state.xds_cache.retain_unknown_clusters(&unknown);
                     continue;
@@ -415,6 +425,31 @@ impl Controller {
                 batch = self.source.next() => batch,
                 () = drain.requested() => return None,
             };
+        }
+    }
+
+    /// Marks the policies whose rules cannot work, if objects or resources have changed since the `last` check.
+    fn check_rules(&mut self, last: &mut Option<RuleCheck>, published: Instant) {
+        let inputs = (published, self.state.xds_cache.read().generation());
+        let start = Instant::now();
+        if last
+            .as_ref()
+            .is_some_and(|last| last.inputs == inputs || start < last.next_after)
+        {
+            return;
+        }
+
+        let findings = self.state.index.read().rule_findings();
+        let conditions = self.state.index.write().set_rule_findings(findings);
+        *last = Some(RuleCheck {
+            inputs,
+            next_after: start + start.elapsed() * RULE_CHECK_PAUSE,
+        });
+        if !conditions.is_empty() {
+            self.publish_changes(Changes {
+                conditions,
+                ..Changes::default()
+            });
         }
     }
 

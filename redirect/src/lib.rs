@@ -8,6 +8,7 @@
 //! | [`rules`] | capture plans, and how they are applied: nftables, routes, conntrack, kubelet probes |
 //! | [`cni`] | the CNI plugin, its API to the agent, and its installer |
 //! | [`zds`] | the ZDS server, which hands pods to ztunnel |
+//! | [`test_app`] | the application of `ambient connectivity test` |
 //! | [`preflight`] | `redirect preflight` and the capture self-test |
 //! | [`cleanup`] | `redirect cleanup` |
 //! | [`machine`] | `redirect machine`: capture on a machine outside the cluster |
@@ -22,6 +23,7 @@ pub mod config;
 pub mod machine;
 pub mod preflight;
 pub mod rules;
+pub mod test_app;
 pub mod zds;
 
 #[cfg(test)]

@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::Parser;
 use redirect::config::{COMMAND_LINE, Config};
-use redirect::{app, cleanup, machine, preflight};
+use redirect::{app, cleanup, machine, preflight, test_app};
 use tracing::error;
 
 fn main() -> ExitCode {
@@ -16,6 +16,7 @@ fn main() -> ExitCode {
         Some("preflight") => return preflight(),
         Some("cleanup") => return report(cleanup::run(&subcommand_arguments())),
         Some("machine") => return report(machine::run(&subcommand_arguments())),
+        Some("test-app") => return report(test_app::run()),
         _ => {}
     }
     let config = match Config::read(&COMMAND_LINE.variables()) {

@@ -30,7 +30,7 @@ const INDEX: &str = "<!DOCTYPE html><title>waypoint</title><ul>\
 <li><a href=\"/config_dump\">config_dump</a>: current state of this process\
 <li><a href=\"/debug/rules\">debug/rules</a>: counters per route rule and policy rule\
 <li><a href=\"/debug/requests?seconds=10\">debug/requests</a>: live stream of completed requests, one per line; \
-?method=, path= (prefix), status= (404, 5xx), authority=, source=, service=, slower_than_ms=, resource=, from=, to=, headers=true, limit=, seconds=, max_rps=, follow=true\
+?method=, path= (prefix), status= (404, 5xx), authority=, source=, service=, slower_than_ms=, resource=, from=, to=, headers=true, connections=true, limit=, seconds=, max_rps=, follow=true\
 <li><a href=\"/debug/explain?service=NAMESPACE/HOST&port=PORT&source=SPIFFE&method=GET&path=/\">debug/explain</a>: how a request would be authorized and routed\
 <li><a href=\"/debug/dry-run\">debug/dry-run</a>: effect of dry-run policies on recent traffic; \
 POST evaluates a submitted policy\
@@ -58,6 +58,11 @@ pub(crate) fn routes(
         total: for_drain.connections.count(),
         by_pod: None,
     };
+    let explainer = Arc::new(explain::Explainer {
+        proxy: for_explain,
+        gateway: gateway.clone(),
+        east_west: east_west.clone(),
+    });
     let plugins = Arc::clone(plugins);
     let effective_config = config.effective.clone();
     proxy_core::admin::routes(INDEX, logs, shutdown, config.drain_deadline, open)
@@ -80,8 +85,8 @@ pub(crate) fn routes(
         .any("/debug/dry-run", move |request| {
             dry_run::handle(&for_dry_run, &request)
         })
-        .get("/debug/explain", move |request| {
-            explain::handle(&for_explain, &request)
+        .any_async("/debug/explain", move |request| {
+            Arc::clone(&explainer).respond(request)
         })
 }
 
@@ -163,6 +168,7 @@ fn config_dump(
         (status.identity.to_string(), state)
     });
     let state = State {
+        version: build_info::version!().to_owned(),
         config: config.clone(),
         certificates: certificates.collect(),
         certificate_details,

@@ -81,7 +81,7 @@ pub async fn run(mut config: Config, logs: Logs) -> anyhow::Result<()> {
         state: Arc::clone(&state),
         certificates: certificates.clone(),
         recorder,
-        workers,
+        workers: Arc::new(workers),
         hbone: config.hbone.clone(),
         limits: config.limits,
         drain_idle_timeout: config.drain_idle_timeout,

@@ -15,8 +15,10 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use admin_api::explain::{Call, Decision, Passed};
+use admin_api::ztunnel::HopTarget;
 use hbone::Incoming;
-use hbone::wire::GatewayRequest;
+use hbone::wire::{GatewayRequest, RequestSource};
 use l7_proxy::downstream::DownstreamPeer;
 use l7_proxy::failure::Failure;
 use l7_proxy::labels::{ConnectionSecurity, MetricLabels};
@@ -28,6 +30,7 @@ use l7_proxy::state::own_workload;
 use l7_proxy::telemetry::TcpRecordParams;
 use mesh::{Endpoint, EndpointHealth, PickContext, Service, Store, Workload};
 use parking_lot::Mutex;
+use proxy_core::explain::{ENDPOINT_SAMPLES, are_replicas, summarize};
 use proxy_core::telemetry::{NearSide, WorkloadLabels};
 use serde::Serialize;
 use tokio::net::TcpStream;
@@ -132,6 +135,74 @@ impl EastWestGateway {
             exposed,
             ejected: ejected.collect(),
         }
+    }
+
+    /// Where it would relay a call to.
+    pub(crate) fn explain(
+        &self,
+        peer: &DownstreamPeer,
+        call: &Call,
+    ) -> Result<Vec<Decision>, Failure> {
+        let (service, _tracked) = self.admit(peer)?;
+        let headers = &GatewayRequest {
+            source: call.claims.passed.map(|passed| match passed {
+                Passed::Waypoint => RequestSource::Waypoint,
+                Passed::IngressGateway => RequestSource::IngressGateway,
+            }),
+            endpoint: call.claims.endpoint.as_deref().map(Into::into),
+        };
+        let request = Request {
+            service: &service,
+            port: peer.authority.port(),
+            peer,
+            headers,
+        };
+        let context = PickContext {
+            health: &EndpointHealth::default(),
+            tried: &[],
+            now: Instant::now(),
+        };
+
+        let mesh = &self.proxy.state.read().mesh;
+        let mut hops: Vec<NextHop> = Vec::new();
+        for _ in 0..ENDPOINT_SAMPLES {
+            let hop = self
+                .router(mesh)?
+                .pick(request, context, &mut rand::rng())?;
+            if !hops
+                .iter()
+                .any(|known| are_replicas(&known.workload, &hop.workload))
+            {
+                hops.push(hop);
+            }
+        }
+
+        // The inner tunnel has the client's identity and authority.
+        let decisions = hops.iter().map(
+            |NextHop {
+                 workload, address, ..
+             }| {
+                let is_endpoint = workload
+                    .ports_for(&service.namespace, &service.hostname)
+                    .is_some();
+                let mut next = Call {
+                    source_ip: Some(self.proxy.local.address),
+                    cluster: None,
+                    ..call.clone()
+                };
+                next.hop.to = if is_endpoint {
+                    HopTarget::Endpoint
+                } else {
+                    HopTarget::Waypoint
+                };
+                next.hop.server = Some(summarize(workload));
+                next.hop.address = address.to_string();
+                next.hop.expected = vec![workload.identity.to_string()];
+                Decision::allowing(format_args!("service {} is exposed", service.key()))
+                    .followed_by(next)
+            },
+        );
+        Ok(decisions.collect())
     }
 
     fn router<'s>(&self, mesh: &'s Store) -> Result<Router<'s>, Failure> {

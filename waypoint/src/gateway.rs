@@ -9,6 +9,7 @@
 
 mod connection;
 pub(crate) mod dump;
+pub(crate) mod explain;
 mod handshake;
 mod port;
 mod ports;

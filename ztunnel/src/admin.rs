@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Admin API (port 15000, loopback only): config dump, log level, profiling and shutdown.
 //!
-//! Paths and responses match Istio's ztunnel. `/debug/cluster_paths`, `/debug/connections`, `/debug/drain`, `/debug/dry-run` and
-//! `/debug/explain` are Culvert additions.
+//! Paths and responses match Istio's ztunnel. `/debug/cluster_paths`, `/debug/connections`, `/debug/drain`, `/debug/dry-run`,
+//! `/debug/explain` and `/debug/external` are Culvert additions.
 
 mod cluster_paths;
 mod dry_run;
@@ -40,6 +40,7 @@ const INDEX: &str = "<!DOCTYPE html><title>ztunnel</title><ul>\
 <li><a href=\"/debug/connections?seconds=10\">debug/connections</a>: live stream of connection events, one per line; \
 ?event= (opened, closed, denied, failed), direction=, resource=, from=, to=, limit=, seconds=, max_rps=, follow=true\
 <li><a href=\"/debug/cluster_paths\">debug/cluster_paths</a>: whether this node reaches the linked clusters\
+<li><a href=\"/debug/external\">debug/external</a>: the hosts outside the mesh that pods call\
 <li><a href=\"/debug/drain\">debug/drain</a>: drain status and open connections\
 <li><a href=\"/debug/explain?source=NAMESPACE/POD&destination=SERVICE&port=PORT\">debug/explain</a>: route and policy decision for a connection\
 <li><a href=\"/debug/dry-run\">debug/dry-run</a>: effect of dry-run policies on recent connections; \
@@ -78,6 +79,8 @@ pub(crate) fn routes(state: AdminState, logs: Logs, shutdown: Shutdown) -> Route
     let dry_run_proxies = Arc::clone(&state.proxies);
     let taps = Arc::clone(&state.recorder.taps);
     let explain_state = state.clone();
+    let arrival_state = state.clone();
+    let recorder = Arc::clone(&state.recorder);
     let paths_state = state.clone();
     proxy_core::admin::routes(INDEX, logs, shutdown, state.drain_deadline, open)
         .any("/config_dump", move |_| dump::config_dump(&state))
@@ -85,8 +88,14 @@ pub(crate) fn routes(state: AdminState, logs: Logs, shutdown: Shutdown) -> Route
         .get("/debug/explain", move |request| {
             explain_page::page(&explain_state, &request)
         })
+        .post("/debug/explain", move |request| {
+            explain_page::arrival_page(&arrival_state, &request)
+        })
         .any("/debug/dry-run", move |request| {
             dry_run::page(&dry_run_proxies, &request)
+        })
+        .get("/debug/external", move |_| {
+            ops::admin::json(&recorder.external_hosts.list())
         })
         .any_async("/debug/cluster_paths", move |_| {
             let AdminState {

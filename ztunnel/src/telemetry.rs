@@ -11,6 +11,7 @@
 mod access_log;
 pub(crate) mod access_log_config;
 mod error_text;
+mod external_hosts;
 mod failure_entry;
 mod labels;
 pub(crate) mod otlp;
@@ -73,6 +74,7 @@ pub(crate) struct Recorder {
     metrics: Metrics,
     cached: HandleCache<Arc<ConnectionLabels>, Counters>,
     pub recent_failures: RecentFailures<FailureEntry>,
+    pub external_hosts: external_hosts::ExternalHosts,
     pub taps: Arc<ConnectionTaps>,
     /// By [`Reporter`].
     sockets: [Gauge; 2],
@@ -182,6 +184,7 @@ impl Recorder {
             sockets: [sockets(Reporter::Source), sockets(Reporter::Destination)],
             cached: HandleCache::new(workers, CACHED_LABEL_SETS),
             recent_failures: RecentFailures::default(),
+            external_hosts: Default::default(),
             taps: Arc::default(),
             log_config: Arc::default(),
             exporter: Exporter::new("logs", metrics.clone()),
@@ -200,6 +203,7 @@ impl Recorder {
         worker: WorkerId,
         info: ConnectionInfo,
     ) -> ConnectionRecord {
+        self.external_hosts.opened(&info.labels, info.destination);
         let record = self.begin(worker, info);
         tap::publish(&self.taps, || (record.log_fields(), Change::Opened));
         record
@@ -274,6 +278,7 @@ impl Recorder {
             failure.flag(),
             failure.to_string(),
         );
+        entry.details = failure_entry::details(fields);
         entry.src_identity = fields.labels.source_identity().map(ToString::to_string);
         self.recent_failures.push(entry);
     }
@@ -397,6 +402,9 @@ impl ConnectionRecord {
             && flag != ResponseFlag::None
         {
             recorder.record_failure(&self.log_fields(), failure);
+            recorder
+                .external_hosts
+                .failed(self.log_fields().labels, self.flow.destination);
         }
         tap::publish(&recorder.taps, || {
             let ended = Change::Ended {

@@ -25,6 +25,26 @@ pub(crate) struct Error {
 }
 
 impl Error {
+    pub(crate) fn new(target: impl ToString, cause: impl ToString) -> Self {
+        Self {
+            target: target.to_string(),
+            cause: cause.to_string(),
+        }
+    }
+
+    /// The body of the response, if an admin port has responded with this status.
+    pub(crate) fn response(&self, status: StatusCode) -> Option<&str> {
+        let (_, rest) = self.cause.strip_prefix("HTTP/")?.split_once(' ')?;
+        Some(rest.strip_prefix(&format!("{status}:"))?.trim_start())
+    }
+
+    /// Whether the program is too old for the request, or is not Culvert's.
+    pub(crate) fn is_unknown_route(&self) -> bool {
+        self.response(StatusCode::NOT_FOUND)
+            .or(self.response(StatusCode::METHOD_NOT_ALLOWED))
+            .is_some()
+    }
+
     /// Whether the API server's authorization denied the request. Its message names the verb and the resource.
     pub(crate) fn is_forbidden(&self) -> bool {
         self.cause.contains(" is forbidden: ")

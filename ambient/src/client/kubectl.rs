@@ -18,9 +18,11 @@ use serde_json::Value;
 use crate::client::admin::{Error, MAX_RESPONSE_SIZE, TIMEOUT};
 use crate::client::response::Response;
 use crate::json::parse;
-use crate::kubernetes::List;
+use crate::kubernetes::{List, Object};
+use crate::names::suggestion;
 
 const MAX_STDERR_SIZE: u64 = 64 * 1024;
+pub(crate) const NAMESPACES: &str = "/api/v1/namespaces";
 pub(crate) const GATEWAYS: &str = "gateways.gateway.networking.k8s.io";
 
 /// Selects the cluster and the kubectl binary.
@@ -65,6 +67,38 @@ impl Cluster {
             kubectl: self.kubectl.clone(),
             lab: self.lab.clone().filter(|_| kubeconfig.is_none()),
         }
+    }
+
+    /// Whether an option names a cluster.
+    pub(crate) fn is_given(&self) -> bool {
+        self.kubeconfig.is_some() || self.context.is_some() || self.lab.is_some()
+    }
+
+    /// The name of the context or the lab.
+    pub(crate) fn title(&self) -> Result<String, Error> {
+        match (&self.context, &self.lab) {
+            (Some(context), _) => Ok(context.clone()),
+            (None, Some(lab)) => Ok(format!("lab {lab}")),
+            (None, None) => Ok(self.text(&["config", "current-context"])?.trim().to_owned()),
+        }
+    }
+
+    /// kubectl's output for these arguments.
+    pub(crate) fn text(&self, arguments: &[&str]) -> Result<String, Error> {
+        Ok(String::from_utf8_lossy(&self.run(arguments, None)?).into_owned())
+    }
+
+    /// Fails only if the namespace is known to be missing: the user may not be allowed to read it.
+    pub(crate) fn check_namespace(&self, namespace: &str) -> Result<(), Error> {
+        if !matches!(self.find::<Object>(NAMESPACES, namespace), Ok(None)) {
+            return Ok(());
+        }
+        let all = self.items::<Object>(NAMESPACES).unwrap_or_default();
+        let hint = suggestion(namespace, all.iter().map(|other| &*other.metadata.name));
+        Err(Error::new(
+            format_args!("namespace {namespace}"),
+            format_args!("it does not exist{hint}"),
+        ))
     }
 
     /// GETs a path of the API server.
@@ -127,8 +161,10 @@ impl Cluster {
     /// The default namespace of the current context.
     pub(crate) fn namespace(&self) -> Result<String, Error> {
         let template = "--output=jsonpath={.contexts[0].context.namespace}";
-        let namespace = self.run(&["config", "view", "--minify", template], None)?;
-        let namespace = String::from_utf8_lossy(&namespace).trim().to_owned();
+        let namespace = self
+            .text(&["config", "view", "--minify", template])?
+            .trim()
+            .to_owned();
         Ok(match namespace.is_empty() {
             true => "default".to_owned(),
             false => namespace,
@@ -192,7 +228,7 @@ impl Cluster {
         ];
         let mut arguments = vec!["create", "token", account, REQUEST_TIMEOUT];
         arguments.extend(flags.iter().map(String::as_str));
-        Ok(String::from_utf8_lossy(&self.run(&arguments, None)?).into_owned())
+        self.text(&arguments)
     }
 
     pub(crate) fn label_namespace(

@@ -17,7 +17,7 @@ use crate::kubernetes::{Metadata, Pod};
 
 const METRICS_PORT: u16 = 15020;
 /// The label by which Istio's own Gateway kind usually selects its pods.
-const ISTIO_GATEWAY: &str = "istio";
+pub(crate) const ISTIO_GATEWAY: &str = "istio";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum ProxyKind {
@@ -59,6 +59,11 @@ impl Proxy {
         }
     }
 
+    /// NAMESPACE/NAME of its Gateway.
+    pub(crate) fn gateway_name(&self) -> String {
+        format!("{}/{}", self.workload.0, self.gateway)
+    }
+
     pub(crate) fn admin(&self) -> &Port {
         &self.admin
     }
@@ -91,7 +96,7 @@ impl Proxy {
     }
 
     /// A waypoint or gateway at an address. Its config dump has its names.
-    fn gateway_at(address: &str) -> Result<Self, Error> {
+    pub(crate) fn gateway_at(address: &str) -> Result<Self, Error> {
         let mut proxy = Self::at(ProxyKind::Waypoint, address)?;
         // The caller's own query reports a proxy that does not respond.
         let dump: ConfigDump<waypoint::State> = proxy.admin.json(CONFIG_DUMP).unwrap_or_default();
@@ -133,6 +138,16 @@ pub(crate) struct Proxies {
 impl std::fmt::Debug for Proxies {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("Proxies").finish_non_exhaustive()
+    }
+}
+
+impl From<Ztunnels> for Proxies {
+    fn from(ztunnels: Ztunnels) -> Self {
+        Self {
+            waypoint: Vec::new(),
+            ztunnels,
+            known: Mutex::default(),
+        }
     }
 }
 
@@ -235,7 +250,7 @@ impl Proxies {
 }
 
 /// The pod's Deployment or other owner, or else the pod itself.
-fn workload_name(metadata: &Metadata) -> String {
+pub(crate) fn workload_name(metadata: &Metadata) -> String {
     let suffix = format!(
         "-{}",
         metadata.label("pod-template-hash").unwrap_or_default()

@@ -5,7 +5,7 @@ use admin_api::istiod::ca::CaReport;
 use admin_api::istiod::clusters::{ClusterStatus, Probe};
 use admin_api::istiod::resources::GatewayResources;
 use admin_api::mesh::Mesh;
-use admin_api::{dry_run, ipam, istiod, preflight, tap, waypoint, ztunnel};
+use admin_api::{dry_run, explain, ipam, istiod, preflight, tap, test_app, waypoint, ztunnel};
 use ipam_core::node::PoolUsage;
 use serde::de::DeserializeOwned;
 use serde_json::Value;
@@ -56,10 +56,12 @@ macro_rules! responses {
 }
 
 responses!("ztunnel": Mesh, ztunnel::State, ztunnel::Explanation, ztunnel::ClusterPaths, dry_run::Report<dry_run::ZtunnelResult>);
-responses!("waypoint": waypoint::State, waypoint::Explanation, dry_run::Report<dry_run::WaypointResult>);
+responses!("waypoint": waypoint::State, explain::Decision, dry_run::Report<dry_run::WaypointResult>);
 responses!("istiod-lite": istiod::Problems, istiod::Linkerd, istiod::Streams, CaReport, GatewayResources);
 responses!("istiod-lite": Vec<ClusterStatus>, Probe, dry_run::Translation<Value, Value>);
-responses!("redirect": preflight::Report);
+responses!("ztunnel": Vec<ztunnel::ExternalHost>);
+responses!("the proxy": explain::Report, crate::commands::proxy_config::Applied);
+responses!("redirect": preflight::Report, test_app::CallResult);
 responses!("ipam": ipam::Health<PoolUsage>);
 
 impl Response for tap::Event {

@@ -8,12 +8,13 @@ use clap::Args;
 
 use crate::client::admin::{AdminRequest, Error};
 use crate::client::kubectl::{Cluster, name};
+use crate::client::port::Port;
 use crate::client::response::{self, Response};
 use crate::kubernetes::{self, Object};
 
-pub(super) const ADMIN_PORT: u16 = 15000;
+pub(crate) const ADMIN_PORT: u16 = 15000;
 pub(crate) const ISTIOD_ADMIN_PORT: u16 = 8080;
-pub(super) const GATEWAY_NAME: &str = "gateway.networking.k8s.io/gateway-name";
+pub(crate) const GATEWAY_NAME: &str = "gateway.networking.k8s.io/gateway-name";
 /// The revision of an install beside Istio.
 pub(crate) const SIDE_BY_SIDE_REVISION: &str = "culvert";
 const MAX_CONCURRENT_QUERIES: usize = 16;
@@ -67,7 +68,7 @@ impl Ztunnels {
     }
 
     /// None for the default revision.
-    fn revision(&self) -> Option<&str> {
+    pub(crate) fn revision(&self) -> Option<&str> {
         let is_side_by_side = || {
             let namespace = &self.system_namespace;
             let deployments = format!("/apis/apps/v1/namespaces/{namespace}/deployments");
@@ -270,8 +271,7 @@ impl Ztunnels {
                 cause: format!("it is {}", pod.phase),
             });
         }
-        let forward = self.cluster.port_forward(&pod.namespace, &pod.name, port)?;
-        response::query(&forward.address, request)
+        Port::of_pod(&self.cluster, &pod.namespace, &pod.name, port).json(request)
     }
 }
 

@@ -11,21 +11,30 @@ mod nodes;
 
 use std::fmt::Write as _;
 
+use admin_api::istiod;
 pub(crate) use admin_api::preflight::Level;
 use admin_api::ztunnel::Failure;
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 
-pub(crate) use self::command::{findings, render, run};
+pub(crate) use self::command::{Arguments, findings, render, run};
 use crate::client::admin;
 use crate::client::response::ConfigDump;
+use crate::commands::Scope;
 use crate::commands::ps::rfc3339;
+use crate::json::extended;
+use crate::output::escape;
+use crate::traffic::{is_denial, refusal_status};
+
+const RECENT_MINUTES: i128 = 5;
 
 #[derive(Debug, PartialEq, Eq)]
 pub(crate) struct Finding {
     pub(crate) category: String,
     pub(crate) level: Level,
     pub(crate) message: String,
+    /// Of a misconfiguration.
+    pub(crate) details: Option<istiod::Finding>,
 }
 
 impl Finding {
@@ -34,6 +43,7 @@ impl Finding {
             category: category.to_owned(),
             level,
             message,
+            details: None,
         }
     }
 }
@@ -48,13 +58,11 @@ pub(crate) fn is_healthy(findings: &[Finding]) -> bool {
 pub(crate) fn check_ztunnel(
     ztunnel: &str,
     dump: Result<ConfigDump, admin::Error>,
+    scope: &Scope,
     now: OffsetDateTime,
 ) -> Vec<Finding> {
-    let finding = |level, message: String| Finding {
-        category: format!("ztunnel {ztunnel}"),
-        level,
-        message,
-    };
+    let category = format!("ztunnel {ztunnel}");
+    let finding = |level, message: String| Finding::new(&category, level, message);
     let ConfigDump { state, mesh } = match dump {
         Ok(dump) => dump,
         Err(error) => {
@@ -94,6 +102,7 @@ pub(crate) fn check_ztunnel(
         findings.push(finding(Level::Ok, format!("serves {} pods", pods.len())));
     }
 
+    let failures = recent_failures(&category, &state.recent_failures, scope, now);
     let now = rfc3339(now);
     let certificates = &state.certificates;
     let mut bad_certificates = 0;
@@ -130,18 +139,81 @@ pub(crate) fn check_ztunnel(
         ));
     }
 
-    let failures = &state.recent_failures;
-    if let Some(last) = failures.iter().max_by_key(|entry| entry.unix_milliseconds) {
-        let Failure {
-            src, dst, reason, ..
-        } = last;
-        let count = failures.len();
-        findings.push(finding(
-            Level::Warning,
-            format!("{count} connections failed recently, the last from {src} to {dst}: {reason}"),
-        ));
-    }
+    findings.extend(failures);
     findings
+}
+
+/// One finding for the failures, and one for the denials. A policy intends those, so they are no warning.
+fn recent_failures(
+    category: &str,
+    failures: &[Failure],
+    scope: &Scope,
+    now: OffsetDateTime,
+) -> Vec<Finding> {
+    let since = now.unix_timestamp_nanos() / 1_000_000 - RECENT_MINUTES * 60_000;
+    let is_relevant = |failure: &&Failure| {
+        let caller = failure
+            .details
+            .caller
+            .as_ref()
+            .and_then(|caller| caller.split('/').next());
+        let service = failure
+            .details
+            .service
+            .as_ref()
+            .and_then(|host| host.split('.').nth(1));
+        // The proxy that has refused the tunnel reports the denial.
+        !matches!(refusal_status(&failure.reason), Some(401 | 403))
+            && failure.unix_milliseconds.cast_signed() >= since
+            && [caller, service]
+                .into_iter()
+                .any(|namespace| scope.contains(namespace.unwrap_or_default()))
+    };
+    let (denied, failed): (Vec<_>, Vec<_>) = failures
+        .iter()
+        .filter(is_relevant)
+        .partition(|failure| is_denial(&failure.flag, None));
+
+    let summarize = |level, outcome: &str, all: Vec<&Failure>| {
+        let Failure {
+            src,
+            dst,
+            details,
+            reason,
+            ..
+        } = all.iter().max_by_key(|failure| failure.unix_milliseconds)?;
+        let from = details.caller.clone().unwrap_or_else(|| src.to_string());
+        let to = details.service.clone().unwrap_or_else(|| dst.to_string());
+        let message = format!(
+            "{} connections {outcome} in the last {RECENT_MINUTES} minutes, the last from {from} to {to}: {reason}",
+            all.len()
+        );
+        Some(Finding::new(category, level, message))
+    };
+    summarize(Level::Ok, "were denied", denied)
+        .into_iter()
+        .chain(summarize(Level::Warning, "failed", failed))
+        .collect()
+}
+
+/// The last line of a report.
+fn verdict(findings: &[Finding]) -> String {
+    let count = |level| {
+        findings
+            .iter()
+            .filter(|finding| finding.level == level)
+            .count()
+    };
+    let result = match (count(Level::Failure), count(Level::Warning)) {
+        (0, 0) => "passed",
+        (0, _) => "passed with warnings",
+        _ => "FAILED",
+    };
+    format!(
+        "Result: {result}. Failures: {}. Warnings: {}.\n",
+        count(Level::Failure),
+        count(Level::Warning)
+    )
 }
 
 pub(crate) fn table(findings: &[Finding]) -> String {
@@ -157,7 +229,20 @@ pub(crate) fn table(findings: &[Finding]) -> String {
             Level::Warning => "warn",
             Level::Failure => "FAIL",
         };
-        let _written = writeln!(lines, "  {mark}  {}", finding.message);
+        let _written = writeln!(
+            lines,
+            "  {mark}  {}",
+            escape(&finding.message.replace('\n', " "))
+        );
+        if let Some(istiod::Finding {
+            severity,
+            code,
+            fix,
+            ..
+        }) = &finding.details
+        {
+            let _written = writeln!(lines, "        {severity} {code}. Fix: {fix}");
+        }
     }
     lines
 }
@@ -169,7 +254,9 @@ pub(crate) fn json(findings: &[Finding]) -> Value {
             Level::Warning => "warning",
             Level::Failure => "failure",
         };
-        json!({"category": finding.category, "level": level, "message": finding.message, "says": finding.message})
+        let common = json!({"category": finding.category, "level": level, "message": finding.message, "says": finding.message});
+        let details = finding.details.as_ref().map(|it| json!({"object": it.object, "code": it.code, "severity": it.severity, "fix": it.fix}));
+        extended(common, json!(details))
     };
     // `says` and `works` are the released names of `message` and `ok`.
     let ok = is_healthy(findings);
@@ -221,7 +308,7 @@ mod tests {
         let mut dump = dump();
         let (parent, key) = pointer.rsplit_once('/').unwrap();
         dump.pointer_mut(parent).unwrap()[key] = value;
-        let findings = check_ztunnel("a:1", response(dump).result, NOW);
+        let findings = check_ztunnel("a:1", response(dump).result, &Scope::default(), NOW);
         let found = findings
             .iter()
             .find(|finding| finding.message.contains(message));
@@ -232,7 +319,7 @@ mod tests {
 
     #[test]
     fn each_problem_in_a_dump_is_reported() {
-        let good = check_ztunnel("a:1", response(dump()).result, NOW);
+        let good = check_ztunnel("a:1", response(dump()).result, &Scope::default(), NOW);
         assert!(
             good.iter().all(|finding| finding.level == Level::Ok),
             "{good:?}"
@@ -264,15 +351,28 @@ mod tests {
             Level::Failure,
             "expired at 2025",
         );
-        let failures = json!([
-            {"unixMilliseconds": 2, "src": "1.1.1.1:1", "dst": "2.2.2.2:2", "reason": "denied"},
-            {"unixMilliseconds": 1, "src": "3.3.3.3:3", "dst": "4.4.4.4:4", "reason": "older"},
-        ]);
-        check(
-            "/refusals",
-            failures,
-            Level::Warning,
-            "2 connections failed recently, the last from 1.1.1.1:1 to 2.2.2.2:2: denied",
+    }
+
+    #[test]
+    fn only_recent_failures_that_no_policy_intends_are_a_warning() {
+        let failure = |age: i64, flag, reason| {
+            crate::json::typed(json!({
+                "unixMilliseconds": (NOW.unix_timestamp() - age) * 1000, "src": "1.1.1.1:1", "dst": "2.2.2.2:2",
+                "caller": "shop/web", "service": "db.shop", "flag": flag, "reason": reason,
+            }))
+        };
+        let failures = [
+            failure(301, "CONNECT", "old"),
+            failure(9, "CONNECT", "refused"),
+            failure(2, "DENY", "by policy"),
+            failure(1, "CONNECT", "status 401"),
+        ];
+        assert_eq!(
+            table(&recent_failures("z", &failures, &Scope::default(), NOW)),
+            "z
+  ok    1 connections were denied in the last 5 minutes, the last from shop/web to db.shop: by policy
+  warn  1 connections failed in the last 5 minutes, the last from shop/web to db.shop: refused
+"
         );
     }
 
@@ -282,7 +382,7 @@ mod tests {
             target: "http://a:1/config_dump".to_owned(),
             cause: "refused".to_owned(),
         };
-        let findings = check_ztunnel("a:1", Err(error), NOW);
+        let findings = check_ztunnel("a:1", Err(error), &Scope::default(), NOW);
         assert!(!is_healthy(&findings));
         let report = json(&findings);
         assert_eq!([&report["ok"], &report["works"]], [false, false]);

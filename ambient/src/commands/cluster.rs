@@ -29,7 +29,7 @@ use crate::client::response::{self, Response};
 use crate::client::ztunnels::Ztunnels;
 use crate::commands::check::{self, Finding, Level};
 use crate::json::Verbatim;
-use crate::output::{CommandResult, Output, note, pretty_json};
+use crate::output::{CommandResult, Output, note};
 
 const CLUSTERZ: &str = "/debug/clusterz";
 const PATHS: &str = "/debug/cluster_paths";
@@ -195,7 +195,7 @@ pub(crate) fn run(action: &Action) -> CommandResult {
             }
             let text = match local.output {
                 Output::Table => list::table(&clusters),
-                Output::Json => pretty_json(&clusters.json),
+                format @ (Output::Json | Output::Yaml) => format.data(&clusters.json),
             };
             Ok((text, ExitCode::SUCCESS))
         }

@@ -2,43 +2,43 @@
 //! `ambient explain --policy`: dry-runs a policy against recent traffic. The control plane translates the policy, and
 //! each proxy evaluates its recorded traffic with the code that authorizes real traffic. Nothing is changed.
 
+use std::collections::BTreeSet;
 use std::fmt::Write as _;
-use std::path::{Path, PathBuf};
+use std::path::Path;
 use std::process::ExitCode;
 
 use admin_api::dry_run::{Change, Report, Translation, WaypointResult, ZtunnelResult};
 use clap::Args;
 use cluster::{Document, Documents};
+use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::client::admin;
 use crate::client::admin::AdminRequest;
+use crate::client::proxies::{Proxies, ProxyKind};
 use crate::client::response::{self, Response};
 use crate::client::ztunnels::{QueryResult, Ztunnels};
 use crate::commands::finding::Finding;
-use crate::json::{Verbatim, extended};
-use crate::output::{Output, note, pretty_json};
+use crate::json::{Verbatim, extended, parse_leniently};
+use crate::kubernetes::{Object, Reference};
+use crate::output::{Output, note};
 use crate::table::render;
 
 /// The most changes that a table lists.
 const MAX_ROWS: usize = 20;
 
-/// The policy to dry-run, and the control plane and waypoints to query.
+/// The control plane and waypoints to query.
 #[derive(Debug, Default, Args)]
-pub(crate) struct DryRunArgs {
-    /// A file or directory of AuthorizationPolicies to dry-run against recent traffic, or - for standard input
-    #[arg(long, value_name = "FILE", conflicts_with_all = ["source", "destination"])]
-    pub(crate) policy: Option<PathBuf>,
+pub(crate) struct Addresses {
     /// Admin address of istiod-lite, instead of the cluster's; it translates policies and reports misconfigurations
     #[arg(long, value_name = "HOST:PORT")]
     istiod: Option<String>,
-    /// A waypoint in the cluster, or its admin address; evaluates requests and policies with targetRefs; may be
-    /// repeated
+    /// A waypoint in the cluster, or its admin address; may be repeated. Default: those of the cluster
     #[arg(long, value_name = "NAMESPACE/NAME|HOST:PORT")]
     pub(crate) waypoint: Vec<String>,
 }
 
-impl DryRunArgs {
+impl Addresses {
     /// Queries the control plane at `--istiod`, or else the cluster's.
     pub(crate) fn query_istiod<T: Response>(
         &self,
@@ -60,17 +60,20 @@ impl DryRunArgs {
 /// Dry-runs each AuthorizationPolicy of the input separately. The JSON output is an object for one policy, else a list.
 pub(crate) fn run(
     path: &Path,
-    args: &DryRunArgs,
-    ztunnels: &Ztunnels,
+    namespace: Option<&str>,
+    args: &Addresses,
+    proxies: &Proxies,
     output: Output,
 ) -> Result<(String, ExitCode), admin::Error> {
-    let policies = policies(Documents::read([path])).map_err(|cause| admin::Error {
+    let mut policies = policies(Documents::read([path])).map_err(|cause| admin::Error {
         target: "--policy".to_owned(),
         cause,
     })?;
-    let results = policies
-        .iter()
-        .map(|policy| dry_run(policy, args, ztunnels));
+    if let Some(namespace) = namespace {
+        model::analysis::set_default_namespace(&mut policies, namespace);
+    }
+
+    let results = policies.iter().map(|policy| dry_run(policy, args, proxies));
     let results: Vec<DryRun> = results.collect::<Result<_, _>>()?;
     let code = match results.iter().any(DryRun::has_failed) {
         true => ExitCode::from(2),
@@ -78,8 +81,8 @@ pub(crate) fn run(
     };
     let text = match (output, results.as_slice()) {
         (Output::Table, all) => all.iter().map(DryRun::table).collect::<Vec<_>>().join("\n"),
-        (Output::Json, [result]) => pretty_json(&result.json()),
-        (Output::Json, several) => pretty_json(&several.iter().map(DryRun::json).collect()),
+        (_, [result]) => output.data(&result.json()),
+        (_, several) => output.data(&several.iter().map(DryRun::json).collect()),
     };
     Ok((text, code))
 }
@@ -107,11 +110,8 @@ fn policies(documents: Documents) -> Result<Vec<Document>, String> {
 }
 
 /// Queries the control plane, then all proxies that would enforce the policy.
-fn dry_run(
-    policy: &Document,
-    args: &DryRunArgs,
-    ztunnels: &Ztunnels,
-) -> Result<DryRun, admin::Error> {
+fn dry_run(policy: &Document, args: &Addresses, proxies: &Proxies) -> Result<DryRun, admin::Error> {
+    let ztunnels = &proxies.ztunnels;
     let manifest = policy.value.to_string();
     let translation: Verbatim<Translation<Value, Value>> =
         args.query_istiod(ztunnels, AdminRequest::Post("/debug/policy", &manifest))?;
@@ -124,7 +124,7 @@ fn dry_run(
     }
     if let Some(body) = translation.waypoint.as_ref().map(Value::to_string) {
         let request = AdminRequest::Post("/debug/dry-run", &body);
-        for waypoint in &args.waypoint {
+        for waypoint in &waypoints_for(policy, args, proxies)? {
             for reply in ztunnels.query_waypoint(waypoint, request)? {
                 answers.push(Answer::new::<WaypointResult>(reply, &translation.policy));
             }
@@ -136,6 +136,35 @@ fn dry_run(
     })
 }
 
+/// The given waypoints, or those that the policy can apply to. A waypoint itself ignores a policy for the services of others.
+fn waypoints_for(
+    policy: &Document,
+    args: &Addresses,
+    proxies: &Proxies,
+) -> Result<BTreeSet<String>, admin::Error> {
+    #[derive(Default, Deserialize)]
+    #[serde(rename_all = "camelCase", default)]
+    struct Targets {
+        target_ref: Option<Reference>,
+        target_refs: Vec<Reference>,
+    }
+
+    if !args.waypoint.is_empty() || !proxies.uses_cluster() {
+        return Ok(args.waypoint.iter().cloned().collect());
+    }
+    let Object::<Targets> { spec, .. } = parse_leniently(&policy.value);
+    let targets = spec.target_refs.iter().chain(&spec.target_ref);
+    let mut found = proxies.discover(Some(policy.namespace()))?.proxies;
+    found.retain(|proxy| {
+        let applies = |target: &Reference| {
+            target.kind != "Gateway"
+                || target.name == proxy.gateway && policy.namespace() == proxy.namespace
+        };
+        proxy.kind == ProxyKind::Waypoint && targets.clone().any(applies)
+    });
+    Ok(found.iter().map(|proxy| proxy.gateway_name()).collect())
+}
+
 /// The dry run of one policy.
 struct DryRun {
     translation: Verbatim<Translation<Value, Value>>,
@@ -143,9 +172,9 @@ struct DryRun {
 }
 
 impl DryRun {
-    /// Whether proxies were queried and every query failed.
+    /// Whether no proxy has evaluated the policy.
     fn has_failed(&self) -> bool {
-        !self.answers.is_empty() && self.answers.iter().all(|answer| answer.has_failed)
+        self.answers.iter().all(|answer| answer.has_failed)
     }
 
     fn json(&self) -> Value {
@@ -163,7 +192,9 @@ impl DryRun {
         if self.answers.is_empty() {
             let policy = &self.translation.policy;
             let enforcer = match self.translation.waypoint {
-                Some(_) => "by waypoints; specify one with --waypoint",
+                Some(_) => {
+                    "by a waypoint or gateway, and no waypoint was found or given with --waypoint"
+                }
                 None => "by no proxy",
             };
             let _written = writeln!(
@@ -242,12 +273,14 @@ impl Summary {
         } = self;
         let perhaps = match self.might_deny {
             0 => String::new(),
-            might => format!(", perhaps {might} more,"),
+            might => format!(" ({might} more depend on headers or a JWT)"),
         };
         let mut text = format!(
-            "of {evaluated} in the last {minutes} minutes {policy} would have denied {would_deny}{perhaps} \
-             and allowed {would_allow}; {not_recorded} more are not in the history\n"
+            "{policy} on the {evaluated} calls of the last {minutes} minutes: {would_deny} newly denied{perhaps}, {would_allow} newly allowed\n"
         );
+        if not_recorded > 0 {
+            let _written = writeln!(text, "{not_recorded} other calls were not recorded");
+        }
 
         let omitted = rows.len().saturating_sub(MAX_ROWS);
         rows.truncate(MAX_ROWS);
@@ -366,9 +399,10 @@ mod tests {
             ],
         }));
         assert_eq!(
- report(vec![ztunnel]).table(),
+            report(vec![ztunnel]).table(),
             "problem  spec.x: odd
-ztunnel a:1: of 7 in the last 10 minutes shop/p would have denied 5 and allowed 0; 2 more are not in the history
+ztunnel a:1: shop/p on the 7 calls of the last 10 minutes: 5 newly denied, 0 newly allowed
+2 other calls were not recorded
 COUNT  CHANGE  SOURCE                TO          REQUEST  WHY
 4      deny    spiffe://c/ns/a/sa/b  shop/db:80           denied
 1      deny    plaintext 10.0.0.2    shop/db:80           denied
@@ -423,6 +457,7 @@ COUNT  CHANGE  SOURCE                TO          REQUEST  WHY
             };
             Answer::new::<ZtunnelResult>(reply, "shop/p")
         };
+        assert!(report(Vec::new()).has_failed());
         assert!(report(vec![failed()]).has_failed());
         assert!(!report(vec![failed(), answer::<ZtunnelResult>(json!({}))]).has_failed());
     }
@@ -430,7 +465,7 @@ COUNT  CHANGE  SOURCE                TO          REQUEST  WHY
     #[test]
     fn unqueried_and_unaffected_proxies_are_reported() {
         let none = report(Vec::new()).table();
-        assert!(none.contains("by waypoints; specify one with --waypoint"));
+        assert!(none.contains("no waypoint was found"));
         let other = answer::<ZtunnelResult>(Value::Null);
         assert!(other.text.contains("applies to nothing that it serves"));
         let note = answer::<WaypointResult>(json!({"note": "only some are tried out"}));

@@ -2,21 +2,23 @@
 //! `ambient edges`: who calls whom, with both identities and the transport security.
 
 use super::stat::columns::{self, or_dash};
-use super::stat::measure::Format;
 pub(crate) use super::stat::measure::MeasureArgs as Arguments;
-use crate::output::{CommandResult, note};
+use crate::output::{CommandResult, Format, Output, note, report_errors};
 use crate::table;
 use crate::traffic::{Edge, Security};
 
 pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     let measurement = arguments.measure()?;
     let edges = measurement.traffic.edges(&arguments.filter());
-    let code = measurement.report_errors();
-    if arguments.output == Format::Json {
-        return Ok((
-            measurement.json("edges", edges.iter().map(Edge::json).collect()),
-            code,
-        ));
+    let code = report_errors(&measurement.errors);
+    if edges.is_empty() {
+        arguments.check_names(&arguments.filter(), None)?;
+    }
+
+    let output = arguments.output.output();
+    if output != Output::Table {
+        let json = measurement.json("edges", edges.iter().map(Edge::json).collect());
+        return Ok((output.data(&json), code));
     }
     if edges.is_empty() {
         note("no edges found");

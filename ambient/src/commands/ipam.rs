@@ -4,7 +4,7 @@
 //! [`inventory`] reads the cluster and the agents. The rest is pure: [`status`] formats what was read, [`pod_checks`],
 //! [`object_checks`], [`network_checks`] and [`service_checks`] look for faults in it, and [`plan`] needs no cluster.
 
-mod inventory;
+pub(super) mod inventory;
 mod network_checks;
 mod object_checks;
 mod plan;
@@ -23,7 +23,7 @@ use self::inventory::Inventory;
 use crate::client::kubectl::{self, Cluster};
 use crate::client::ztunnels::Ztunnels;
 use crate::commands::check::{Finding, Level};
-use crate::output::{CommandResult, Output, escape, note, pretty_json};
+use crate::output::{CommandResult, Output, escape, note};
 
 /// Per category. One cause can affect every node or pod.
 const MAX_FINDINGS: usize = 20;
@@ -74,7 +74,7 @@ pub(crate) fn run(action: &Action) -> CommandResult {
     status.errors.iter().for_each(note);
     let text = match args.output {
         Output::Table => status.table(),
-        Output::Json => pretty_json(&serde_json::json!(status)),
+        format @ (Output::Json | Output::Yaml) => format.data(&serde_json::json!(status)),
     };
     Ok((
         text,

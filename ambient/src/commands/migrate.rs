@@ -24,7 +24,7 @@ use serde_json::{Value, json};
 use self::findings::{Effect, Finding};
 use crate::client::admin::Error;
 use crate::client::kubectl::{Cluster, name};
-use crate::output::{Output, pretty_json};
+use crate::output::Output;
 
 const GUIDE: &str = "docs/guides/migrating-from-istio.md";
 
@@ -87,7 +87,9 @@ pub(crate) fn run(source: &Source) -> Result<(String, ExitCode), Error> {
     let findings = findings::collect(&documents, namespace);
     let text = match arguments.output {
         Output::Table => report(documents.objects.len(), &findings),
-        Output::Json => pretty_json(&report_json(documents.objects.len(), &findings)),
+        format @ (Output::Json | Output::Yaml) => {
+            format.data(&report_json(documents.objects.len(), &findings))
+        }
     };
     Ok((
         text,

@@ -23,8 +23,8 @@ use network_policy::{Labels, TUNNEL_POLICY_LABEL};
 use serde::Deserialize;
 
 use crate::client::admin::Error;
-use crate::client::kubectl::name;
 use crate::client::ztunnels::{CONFIG_DUMP, QueryResult, Ztunnels};
+use crate::commands::Scope;
 use crate::output::{CommandResult, note};
 
 const HBONE_PORT: i32 = 15008;
@@ -40,9 +40,8 @@ pub(crate) enum Action {
         after_help = "It prints nothing unless every ztunnel enforces NetworkPolicy. Run it again after a policy's selector or types change, or a namespace joins or leaves the mesh."
     )]
     Generate {
-        /// Only for the policies of this namespace
-        #[arg(short, long, value_parser = name)]
-        namespace: Option<String>,
+        #[command(flatten)]
+        scope: Scope,
         #[command(flatten)]
         ztunnels: Ztunnels,
     },
@@ -60,12 +59,7 @@ impl Labelled {
     }
 }
 
-pub(crate) fn run(
-    Action::Generate {
-        namespace,
-        ztunnels,
-    }: &Action,
-) -> CommandResult {
+pub(crate) fn run(Action::Generate { scope, ztunnels }: &Action) -> CommandResult {
     if !ztunnels.uses_cluster() || ztunnels.node.is_some() {
         return Err(error(
             "--ztunnel and --node cannot be used here, because every ztunnel must be checked"
@@ -75,7 +69,9 @@ pub(crate) fn run(
     check_all_enforce(ztunnels.query(CONFIG_DUMP)?)?;
 
     let cluster = &ztunnels.cluster;
-    let scope = namespace
+    scope.check(ztunnels)?;
+    let scope = scope
+        .namespace
         .as_ref()
         .map(|name| format!("/namespaces/{name}"))
         .unwrap_or_default();

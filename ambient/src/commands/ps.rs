@@ -2,7 +2,7 @@
 //! `ambient ps`: turns ztunnel config dumps into rows. Pure. Columns and cells follow `istioctl ztunnel-config`; the
 //! JSON output has the entries as the ztunnel reports them.
 //!
-//! All ztunnels share the mesh state, so identical entries are listed once. Certificates and connections are per
+//! All ztunnels share the mesh state, so each workload, service and policy is listed once. Certificates and connections are per
 //! ztunnel.
 
 use std::collections::{BTreeMap, BTreeSet};
@@ -11,17 +11,18 @@ use std::process::ExitCode;
 
 use admin_api::mesh::{GatewayAddress, HealthStatus, Mesh, Policy, Service, Workload};
 use admin_api::ztunnel::{CertificateDetails, Connection, State};
+use clap::{Args, ValueEnum};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 use time::macros::format_description;
 
 use crate::client::response::ConfigDump;
 use crate::client::ztunnels::CONFIG_DUMP;
-use crate::commands::QueryArgs;
+use crate::commands::{QueryArgs, Scope};
+use crate::gateway_config::{L7_CONFIG, L7Config, policies};
 use crate::json::Verbatim;
-use crate::output::{CommandResult, Output, pretty_json, report_error};
+use crate::output::{CommandResult, Output, note, report_error};
 use crate::table;
-use clap::ValueEnum;
 
 type Dump = ConfigDump<State, VerbatimMesh>;
 type VerbatimMesh = Mesh<Verbatim<Workload>, Verbatim<Service>, Verbatim<Policy>>;
@@ -70,7 +71,22 @@ pub(crate) enum ResourceKind {
     Connections,
 }
 
-pub(crate) fn run(kind: ResourceKind, namespace: Option<&str>, args: &QueryArgs) -> CommandResult {
+#[derive(Debug, Args)]
+pub(crate) struct Arguments {
+    kind: ResourceKind,
+    #[command(flatten)]
+    scope: Scope,
+    #[command(flatten)]
+    args: QueryArgs,
+}
+
+pub(crate) fn run(
+    &Arguments {
+        kind,
+        ref scope,
+        ref args,
+    }: &Arguments,
+) -> CommandResult {
     let mut code = ExitCode::SUCCESS;
     let mut dumps: Vec<Dump> = Vec::new();
     for response in args.ztunnels.query(CONFIG_DUMP)? {
@@ -81,10 +97,28 @@ pub(crate) fn run(kind: ResourceKind, namespace: Option<&str>, args: &QueryArgs)
         }
     }
     let mut listing = list(kind, &dumps, OffsetDateTime::now_utc());
-    listing.retain(namespace);
+    if kind == ResourceKind::Policies
+        && args.ztunnels.uses_cluster()
+        && args.ztunnels.node.is_none()
+    {
+        match args.ztunnels.query_istiod(L7_CONFIG) {
+            Ok(dump) => listing
+                .entries
+                .extend(gateway_policies(&L7Config::new(dump))),
+            Err(error) => note(format_args!(
+                "the policies of waypoints and gateways are not listed: {error}"
+            )),
+        }
+        listing.entries.sort_by(|a, b| a.row.cmp(&b.row));
+    }
+    listing.retain(scope.namespace.as_deref());
+    if listing.entries.is_empty() {
+        scope.check(&args.ztunnels)?;
+    }
+
     let text = match args.output {
         Output::Table => listing.table(),
-        Output::Json => pretty_json(&listing.json()),
+        format @ (Output::Json | Output::Yaml) => format.data(&listing.json()),
     };
     Ok((text, code))
 }
@@ -101,7 +135,12 @@ fn list(kind: ResourceKind, dumps: &[Dump], now: OffsetDateTime) -> Listing {
                 "WAYPOINT",
                 "PROTOCOL",
             ],
-            unique_entries(dumps, |mesh| &mesh.workloads, workload),
+            unique_entries(
+                dumps,
+                |mesh| &mesh.workloads,
+                |it| [&it.uid, &it.name],
+                workload,
+            ),
         ),
         ResourceKind::Services => (
             &[
@@ -111,11 +150,21 @@ fn list(kind: ResourceKind, dumps: &[Dump], now: OffsetDateTime) -> Listing {
                 "WAYPOINT",
                 "ENDPOINTS",
             ],
-            unique_entries(dumps, |mesh| &mesh.services, service),
+            unique_entries(
+                dumps,
+                |mesh| &mesh.services,
+                |it| [&it.namespace, &it.hostname],
+                service,
+            ),
         ),
         ResourceKind::Policies => (
             &["NAMESPACE", "POLICY NAME", "ACTION", "SCOPE"],
-            unique_entries(dumps, |mesh| &mesh.policies, policy),
+            unique_entries(
+                dumps,
+                |mesh| &mesh.policies,
+                |it| [&it.namespace, &it.name],
+                policy,
+            ),
         ),
         ResourceKind::Certificates => (
             &[
@@ -155,6 +204,7 @@ fn list(kind: ResourceKind, dumps: &[Dump], now: OffsetDateTime) -> Listing {
 fn unique_entries<T>(
     dumps: &[Dump],
     list: fn(&VerbatimMesh) -> &[Verbatim<T>],
+    key: fn(&T) -> [&String; 2],
     row: fn(&T, &Lookup<'_>) -> Vec<String>,
 ) -> Vec<Entry> {
     let mut seen = BTreeSet::new();
@@ -162,7 +212,7 @@ fn unique_entries<T>(
     for Dump { mesh, .. } in dumps {
         let lookup = Lookup::new(mesh);
         for entry in list(mesh) {
-            if seen.insert(entry.json.to_string()) {
+            if seen.insert(key(entry)) {
                 let row = row(entry, &lookup);
                 entries.push(Entry {
                     namespace: row[0].clone(),
@@ -253,6 +303,41 @@ fn policy(policy: &Policy, _: &Lookup<'_>) -> Vec<String> {
     ]
 }
 
+/// One entry for each policy and proxy, with the action in ztunnel's spelling.
+fn gateway_policies(config: &L7Config) -> Vec<Entry> {
+    let mut entries = BTreeMap::new();
+    for (gateway, config) in &config.0 {
+        for policy in policies::l7(gateway, config, |_| true) {
+            let action = String::from_iter(
+                policy
+                    .action
+                    .chars()
+                    .take(1)
+                    .chain(policy.action.to_lowercase().chars().skip(1)),
+            );
+            let raw = json!({
+                "namespace": policy.namespace, "name": policy.name, "action": action, "scope": "Gateway", "gateway": gateway,
+                "dryRun": policy.dry_run, "ruleTexts": policy.rules,
+            });
+            let row = vec![
+                policy.namespace.clone(),
+                policy.name,
+                action,
+                format!("Gateway/{gateway}"),
+            ];
+            entries.insert(
+                row.clone(),
+                Entry {
+                    namespace: policy.namespace,
+                    row,
+                    raw,
+                },
+            );
+        }
+    }
+    entries.into_values().collect()
+}
+
 /// RFC 3339 in UTC with whole seconds, so that the strings sort chronologically.
 pub(crate) fn rfc3339(time: OffsetDateTime) -> String {
     let format = format_description!("[year]-[month]-[day]T[hour]:[minute]:[second]Z");
@@ -260,7 +345,7 @@ pub(crate) fn rfc3339(time: OffsetDateTime) -> String {
 }
 
 /// Converts a decimal number of any length to hexadecimal. Other text is returned unchanged.
-fn hexadecimal(decimal: &str) -> String {
+pub(crate) fn hexadecimal(decimal: &str) -> String {
     // Least significant digit first.
     let mut digits = vec![0];
     for digit in decimal.chars() {

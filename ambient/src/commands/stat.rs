@@ -7,10 +7,10 @@ pub(super) mod measure;
 use clap::{Args, ValueEnum as _};
 
 use self::columns::or_dash;
-use self::measure::{Format, MeasureArgs};
+use self::measure::MeasureArgs;
 pub(crate) use self::measure::{inventory, sample};
 use crate::client::admin::Error;
-use crate::output::{CommandResult, note};
+use crate::output::{CommandResult, Format, Output, note, report_errors};
 use crate::table;
 use crate::traffic::{Filter, Grouping, Inventory, Row, Selector};
 
@@ -94,13 +94,20 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     };
     let inventory = inventory.map_err(|error| measurement.errors.push(error));
     let rows = (measurement.traffic).rows(grouping, &filter, &inventory.unwrap_or_default());
-    let code = measurement.report_errors();
+    let code = report_errors(&measurement.errors);
+    if rows.is_empty() {
+        let listed = filter.name.clone().map(|name| Selector {
+            kind: grouping,
+            namespace: filter.namespace.clone(),
+            name,
+        });
+        arguments.measure.check_names(&filter, listed.as_ref())?;
+    }
+
     let format = arguments.measure.output;
-    if format == Format::Json {
-        return Ok((
-            measurement.json("rows", rows.iter().map(Row::json).collect()),
-            code,
-        ));
+    if format.output() != Output::Table {
+        let json = measurement.json("rows", rows.iter().map(Row::json).collect());
+        return Ok((format.output().data(&json), code));
     }
     match grouping {
         Grouping::Routes if rows.is_empty() => {

@@ -1,19 +1,18 @@
 // SPDX-License-Identifier: Apache-2.0
-//! `ambient tap`: prints the live requests of waypoints and gateways, and the connections of ztunnels.
+//! `ambient tap`: prints the live requests and connections of all proxies.
 
 pub(super) mod lines;
-mod missing;
 pub(super) mod selection;
-pub(super) mod session;
+pub(crate) mod session;
 
-use clap::{Args, ValueEnum, value_parser};
+use clap::{Args, value_parser};
 use serde_json::json;
 
 use self::lines::Detail;
 use self::selection::{Selection, StreamOptions};
 use self::session::{Session, Update};
 use crate::json::extended;
-use crate::output::{CommandResult, exit_code, note, print};
+use crate::output::{CommandResult, Format, exit_code, note, print};
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
@@ -31,13 +30,6 @@ pub(crate) struct Arguments {
     output: Format,
     #[command(flatten)]
     selection: Selection,
-}
-
-#[derive(Debug, Clone, Copy, ValueEnum)]
-enum Format {
-    Table,
-    Wide,
-    Json,
 }
 
 pub(crate) fn run(arguments: Arguments) -> CommandResult {
@@ -60,9 +52,9 @@ pub(crate) fn run(arguments: Arguments) -> CommandResult {
                             reporter: &reporter,
                         },
                     ),
-                    Format::Json => {
-                        format!("{}\n", extended(event.json, json!({"reporter": reporter})))
-                    }
+                    format => format
+                        .output()
+                        .stream_item(&extended(event.json, json!({"reporter": reporter}))),
                 });
             }
             Some(Update::Note(message)) => note(message),

@@ -11,6 +11,7 @@ use admin_api::tap::Status;
 use clap::{Args, value_parser};
 use serde_json::{Value, json};
 
+pub(crate) use self::rows::is_counted;
 use self::rows::{HEADINGS, Row, Rows, Sort};
 use self::screen::{Screen, Size};
 use super::tap::selection::{Selection, StreamOptions};
@@ -101,11 +102,11 @@ impl Top {
 
     fn snapshot(&self, lost: Status) -> String {
         match self.output {
-            Output::Json => {
+            Output::Json | Output::Yaml => {
                 let rows: Vec<Value> = self.rows.sorted(self.sort).iter().map(Row::json).collect();
                 let snapshot =
                     json!({"rows": rows, "missed": lost.missed, "skipped": lost.skipped});
-                format!("{snapshot}\n")
+                self.output.stream_item(&snapshot)
             }
             Output::Table if self.is_live() => self.fitted(&[self.summary(lost)]).join("\n") + "\n",
             Output::Table => table::render(&HEADINGS, &self.cells()) + "\n",

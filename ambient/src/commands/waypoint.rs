@@ -15,12 +15,12 @@ use crate::client::kubectl;
 use crate::client::kubectl::Cluster;
 use crate::json::Verbatim;
 use crate::kubernetes::{Gateway, Metadata, Object};
-use crate::output::{CommandResult, Output, note, pretty_json};
+use crate::output::{CommandResult, Output, note};
 use crate::table;
 
 #[derive(Debug, Subcommand)]
 pub(crate) enum Action {
-    /// Prints the Gateway for a waypoint without applying it
+    /// Prints the Gateway for a waypoint without applying it, as JSON or with --output yaml
     Generate {
         #[command(flatten)]
         spec: WaypointSpec,
@@ -132,7 +132,7 @@ pub(crate) fn run(action: Action) -> CommandResult {
         Action::Generate { spec, target } => {
             let object = spec.object(&target.namespace()?);
             // JSON is valid YAML, so `kubectl apply` accepts it.
-            Ok((pretty_json(&object), ExitCode::SUCCESS))
+            Ok((target.output.data(&object), ExitCode::SUCCESS))
         }
         Action::Apply {
             spec,
@@ -173,6 +173,7 @@ fn apply(
 ) -> CommandResult {
     let (cluster, namespace, name) = (&target.cluster, target.namespace()?, &spec.name);
     // Check all preconditions before changing anything.
+    cluster.check_namespace(&namespace)?;
     if let Some(other) = cluster.find(&gateways_path(Some(&namespace)), name)?
         && !gateway::is_waypoint(&other)
     {
@@ -213,7 +214,7 @@ fn apply(
         applied = cluster.get(&gateway_path(&namespace, name))?;
     }
     let text = match (target.output, enrol) {
-        (Output::Json, _) => pretty_json(&applied.json),
+        (Output::Json | Output::Yaml, _) => target.output.data(&applied.json),
         (Output::Table, None) => format!("waypoint {namespace}/{name} applied\n"),
         (Output::Table, Some(_)) => {
             format!("waypoint {namespace}/{name} applied\nnamespace {namespace} uses it\n")
@@ -294,9 +295,9 @@ fn delete(
         }
     }
     let text = match target.output {
-        Output::Json => {
+        format @ (Output::Json | Output::Yaml) => {
             let entry = |name: &String| json!({"namespace": namespace, "name": name});
-            pretty_json(&names.iter().map(entry).collect())
+            format.data(&names.iter().map(entry).collect())
         }
         Output::Table if names.is_empty() => no_waypoints(Some(&namespace)),
         Output::Table => {
@@ -391,6 +392,9 @@ impl ListArgs {
 
     fn gateways(&self) -> Result<Vec<Verbatim<Gateway>>, Error> {
         let namespace = self.namespace()?;
+        if let Some(namespace) = &self.target.namespace {
+            self.target.cluster.check_namespace(namespace)?;
+        }
         self.target
             .cluster
             .items(&gateways_path(namespace.as_deref()))
@@ -402,8 +406,8 @@ impl ListArgs {
         headings: &[&str],
         rows: fn(&Gateway) -> Vec<Vec<String>>,
     ) -> Result<String, Error> {
-        if self.target.output == Output::Json {
-            return Ok(pretty_json(&json!(waypoints)));
+        if self.target.output != Output::Table {
+            return Ok(self.target.output.data(&json!(waypoints)));
         }
         if waypoints.is_empty() {
             return Ok(no_waypoints(self.namespace()?.as_deref()));

@@ -25,7 +25,7 @@ use crate::client::admin::Error;
 use crate::client::kubectl::{self, Cluster};
 use crate::json::parse_leniently;
 use crate::kubernetes::{Object, Pod};
-use crate::output::{CommandResult, note, pretty_json};
+use crate::output::{CommandResult, Output, note};
 
 const CLUSTER_ID: &str = "ISTIO_META_CLUSTER_ID";
 const CONTROL_PLANE_NAME: &str = "ALT_XDS_HOSTNAME";
@@ -223,7 +223,7 @@ pub(crate) fn run(Action::Bootstrap(args): &Action) -> CommandResult {
         entry
             .probe
             .as_ref()
-            .map(|probe| (files::PROBE, pretty_json(probe))),
+            .map(|probe| (files::PROBE, Output::Json.data(probe))),
     );
     contents.extend(files::units(
         &args.machine.install_dir,
@@ -237,14 +237,14 @@ pub(crate) fn run(Action::Bootstrap(args): &Action) -> CommandResult {
         return Ok((text, ExitCode::SUCCESS));
     }
 
-    contents.push((files::ENTRY, pretty_json(&entry.manifest)));
+    contents.push((files::ENTRY, Output::Json.data(&entry.manifest)));
     let is_current = args.object.is_some() && entry::is_marked(&object);
     if !args.offline && !is_current {
         args.cluster.apply::<Object>(&entry.manifest)?;
     }
     files::write(directory, &contents).map_err(io_failure)?;
     let text = match args.offline {
-        true => pretty_json(&entry.manifest),
+        true => Output::Json.data(&entry.manifest),
         false => format!(
             "wrote {} for WorkloadEntry {namespace}/{}; copy it to {} on {}\n",
             directory.display(),

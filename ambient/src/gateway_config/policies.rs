@@ -1,59 +1,30 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The authorization policies that apply to a workload, as the proxies have them, with their rules as text. Pure.
+//! The authorization policies of waypoints and gateways, with their rules as text. Pure.
 
 use admin_api::istiod::resources::{Condition, PolicyMatch};
-use admin_api::mesh::{Conditions, MatchValue, PolicyScope};
 use serde::Serialize;
 use serde_json::Value;
 
-use super::dumps::GatewayConfig;
-use super::topology::{Node, Topology};
+use super::GatewayConfig;
 use crate::json::text;
 
-/// A policy as the dashboard shows it.
+/// A policy as text.
 #[derive(Serialize)]
 #[serde(rename_all = "camelCase")]
-pub(super) struct AppliedPolicy {
-    pub(super) namespace: String,
-    pub(super) name: String,
-    layer: &'static str,
-    pub(super) action: String,
-    pub(super) dry_run: bool,
+pub(crate) struct AppliedPolicy {
+    pub(crate) namespace: String,
+    pub(crate) name: String,
+    pub(crate) layer: &'static str,
+    pub(crate) action: String,
+    pub(crate) dry_run: bool,
     /// Why it applies.
-    scope: String,
-    rules: Vec<String>,
-}
-
-/// The policies that ztunnel enforces on connections to a workload.
-pub(super) fn l4(node: &Node, topology: &Topology) -> Vec<AppliedPolicy> {
-    let applying = topology.policies.iter().filter_map(|(name, policy)| {
-        let scope = match policy.scope {
-            _ if !node.in_mesh => return None,
-            PolicyScope::Global => "mesh",
-            PolicyScope::Namespace if policy.namespace == node.namespace => "namespace",
-            _ if node.selected_by.contains(name) => "selector",
-            _ => return None,
-        };
-        Some(AppliedPolicy {
-            namespace: policy.namespace.clone(),
-            name: policy.name.clone(),
-            layer: "L4",
-            action: policy.action.to_string().to_uppercase(),
-            dry_run: policy.dry_run,
-            scope: scope.to_owned(),
-            rules: policy
-                .rules
-                .iter()
-                .map(|rule| rule_text(rule, l4_conditions))
-                .collect(),
-        })
-    });
-    applying.collect()
+    pub(crate) scope: String,
+    pub(crate) rules: Vec<String>,
 }
 
 /// The policies that a waypoint or gateway enforces on all its traffic, and on those of its services, given as
 /// NAMESPACE/HOSTNAME, that `is_wanted`.
-pub(super) fn l7(
+pub(crate) fn l7(
     gateway: &str,
     config: &GatewayConfig,
     is_wanted: impl Fn(&str) -> bool,
@@ -95,7 +66,7 @@ pub(super) fn l7(
 }
 
 /// A rule matches if all its clauses do, a clause if any of its entries does, and an entry if all its conditions do.
-fn rule_text<E>(clauses: &[Vec<E>], conditions: fn(&E) -> Vec<String>) -> String {
+pub(crate) fn rule_text<E>(clauses: &[Vec<E>], conditions: fn(&E) -> Vec<String>) -> String {
     let all = |parts: Vec<String>| match parts.is_empty() {
         true => "anything".to_owned(),
         false => parts.join(" and "),
@@ -109,23 +80,6 @@ fn rule_text<E>(clauses: &[Vec<E>], conditions: fn(&E) -> Vec<String>) -> String
         }
     });
     all(clauses.collect())
-}
-
-fn l4_conditions(entry: &Conditions) -> Vec<String> {
-    let value_text = |value: &MatchValue| match value {
-        MatchValue::Exact(exact) => exact.to_string(),
-        MatchValue::Prefix(prefix) => format!("{prefix}*"),
-        MatchValue::Suffix(suffix) => format!("*{suffix}"),
-        MatchValue::Presence(_) => "*".to_owned(),
-        MatchValue::Other(other) => text(other),
-    };
-    let conditions = entry.iter().map(|(attribute, values)| {
-        format!(
-            "{attribute} [{}]",
-            Vec::from_iter(values.iter().map(value_text)).join(", ")
-        )
-    });
-    conditions.collect()
 }
 
 fn l7_conditions(entry: &PolicyMatch) -> Vec<String> {
@@ -158,18 +112,7 @@ mod tests {
     use crate::json::typed;
 
     #[test]
-    fn an_empty_rule_matches_anything_and_an_empty_clause_nothing() {
-        let (a, b) = (
-            json!({"namespaces": [{"Suffix": "a"}]}),
-            json!({"principals": [{"Presence": []}]}),
-        );
-        for (rule, expected) in [
-            (json!([]), "anything"),
-            (json!([[]]), "never matches"),
-            (json!([[a, b]]), "(namespaces [*a] or principals [*])"),
-        ] {
-            assert_eq!(rule_text(&typed::<Vec<_>>(rule), l4_conditions), expected);
-        }
+    fn a_negated_condition_says_so() {
         let negated = json!([[[{"attribute": "METHOD", "negated": true, "patterns": ["GET"]}]]]);
         assert_eq!(
             rule_text(&typed::<Vec<_>>(negated), l7_conditions),

@@ -6,19 +6,19 @@ use std::collections::BTreeSet;
 use admin_api::istiod::resources::{Backend, HttpRoute, RouteRule, StreamRoute};
 use serde_json::{Value, json};
 
-use super::dumps::GatewayConfig;
+use super::GatewayConfig;
 use crate::json::text;
 
-pub(super) struct Route<'a> {
+pub(crate) struct Route<'a> {
     /// NAMESPACE/HOSTNAME of the service that it is attached to. None at an ingress gateway.
-    pub(super) service: Option<&'a str>,
+    pub(crate) service: Option<&'a str>,
     /// "KIND NAMESPACE/NAME".
-    pub(super) name: &'a str,
+    pub(crate) name: &'a str,
     rules: &'a [RouteRule],
 }
 
 /// A route is listed once for each port that it is attached to.
-pub(super) fn all(config: &GatewayConfig) -> Vec<Route<'_>> {
+pub(crate) fn all(config: &GatewayConfig) -> Vec<Route<'_>> {
     let mut found = Vec::new();
     for (name, service) in &config.services {
         let service_name = Some(name.as_str());
@@ -59,15 +59,19 @@ impl<'a> Route<'a> {
     }
 
     /// NAMESPACE/HOSTNAME of each backend.
-    pub(super) fn backends(&self) -> impl Iterator<Item = String> {
+    pub(crate) fn backends(&self) -> impl Iterator<Item = String> {
         let backends = self.rules.iter().flat_map(|rule| &rule.backends);
         backends.filter_map(backend_service)
     }
 
-    pub(super) fn json(&self, parents: &BTreeSet<String>) -> Value {
+    pub(crate) fn rules(&self) -> impl Iterator<Item = RuleText> {
+        self.rules.iter().map(rule_text)
+    }
+
+    pub(crate) fn json(&self, parents: &BTreeSet<String>) -> Value {
         let (kind, name) = self.name.split_once(' ').unwrap_or_default();
         let (namespace, name) = name.split_once('/').unwrap_or_default();
-        let rules = Vec::from_iter(self.rules.iter().map(rule_json));
+        let rules = Vec::from_iter(self.rules());
         json!({"kind": kind, "namespace": namespace, "name": name, "parents": parents, "rules": rules})
     }
 }
@@ -103,7 +107,14 @@ fn backend_text(backend: &Backend, rule: &RouteRule) -> String {
     }
 }
 
-fn rule_json(rule: &RouteRule) -> Value {
+#[derive(serde::Serialize)]
+pub(crate) struct RuleText {
+    pub(crate) matches: Vec<String>,
+    pub(crate) backends: Vec<String>,
+    pub(crate) filters: Vec<String>,
+}
+
+fn rule_text(rule: &RouteRule) -> RuleText {
     let server_names = rule.hostnames.iter().map(|name| format!("SNI {name}"));
     let matches = rule.matches.iter().map(words).chain(server_names);
     let backends = rule
@@ -115,11 +126,11 @@ fn rule_json(rule: &RouteRule) -> Value {
         .iter()
         .filter(|(key, _)| !["created", "name", "dialect"].contains(&key.as_str()))
         .map(|(key, value)| format!("{key} {}", words(value)));
-    json!({
-        "matches": Vec::from_iter(matches),
-        "backends": Vec::from_iter(backends),
-        "filters": Vec::from_iter(rule.filters.iter().map(words).chain(settings)),
-    })
+    RuleText {
+        matches: matches.collect(),
+        backends: backends.collect(),
+        filters: rule.filters.iter().map(words).chain(settings).collect(),
+    }
 }
 
 /// Flattens JSON into one line. Omits the values of headers that a route sets, which may be credentials.

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Who calls whom: an edge goes from a client to the workload that served it, with a waypoint as a hop between them.
 
-use std::collections::BTreeSet;
+use std::collections::{BTreeMap, BTreeSet};
 
 use serde_json::{Value, json};
 
@@ -63,8 +63,12 @@ impl Edge {
 pub(super) fn edges(flows: &Flows, filter: &Filter) -> Vec<Edge> {
     let mut selected = flows.view(View::EndToEnd);
     let mut relayed = BTreeSet::new();
-    for &(path, leg, _) in &selected {
+    let mut denied = BTreeMap::<_, u64>::new();
+    for &(path, leg, ref stats) in &selected {
         if let Leg::Through(waypoint) = leg {
+            *denied
+                .entry((&path.source.workload, waypoint, &path.service))
+                .or_default() += stats.tcp.map_or(0, |tcp| tcp.denied);
             relayed.insert((&path.source.workload, waypoint));
             relayed.insert((waypoint, &path.destination.workload));
         }
@@ -76,6 +80,15 @@ pub(super) fn edges(flows: &Flows, filter: &Filter) -> Vec<Edge> {
             continue;
         };
         if relayed.contains(&(&path.source.workload, &path.destination.workload)) {
+            let reported = denied.remove(&(
+                &path.source.workload,
+                &path.destination.workload,
+                &path.service,
+            ));
+            tcp.failed = tcp
+                .failed
+                .saturating_sub(reported.unwrap_or_default())
+                .max(tcp.denied);
             if tcp.failed == 0 {
                 continue;
             }

@@ -57,6 +57,21 @@ impl FromStr for Selector {
 }
 
 impl Selector {
+    /// `None` for a route.
+    pub(crate) fn resource(&self) -> Option<Resource> {
+        let kind = match self.kind {
+            Grouping::Namespaces => return Some(Resource::namespace(&self.name)),
+            Grouping::Workloads => Kind::Workload,
+            Grouping::Services => Kind::Service,
+            Grouping::Routes => return None,
+        };
+        Some(Resource {
+            kind,
+            namespace: self.namespace.clone(),
+            name: self.name.clone(),
+        })
+    }
+
     /// Whether it selects this workload or service, or its namespace.
     pub(super) fn matches(&self, object: &Name) -> bool {
         match self.kind {

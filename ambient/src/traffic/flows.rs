@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::sample::{Name, Path, Reporter, Security, Subject};
-use super::stats::Stats;
+use super::stats::{Connections, Stats};
 use crate::client::proxies::ProxyKind;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -130,9 +130,17 @@ impl Flows {
                     !legs.contains(&(waypoint, &path.destination.workload))
                 }
             };
+            // The client's ztunnel does not know that a later proxy has denied its connection.
+            let denials = stats
+                .tcp
+                .filter(|tcp| view == View::Client && tcp.denied > 0);
+            let denials = denials.map(|tcp| Connections {
+                denied: tcp.denied,
+                ..Connections::default()
+            });
             let stats = Stats {
                 requests: stats.requests.clone(),
-                tcp: stats.tcp.filter(|_| has_connections),
+                tcp: stats.tcp.filter(|_| has_connections).or(denials),
             };
             if stats != Stats::default() {
                 counted.push((path, leg, stats));

@@ -1,11 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The references to resources that `stat`, `edges`, `tap` and `top` take.
+//! The references to resources that all commands take.
 
 use std::str::FromStr;
 
 use crate::client::kubectl::name;
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Kind {
     Namespace,
     Workload,
@@ -14,7 +14,7 @@ pub(crate) enum Kind {
 }
 
 impl Kind {
-    fn parse(text: &str) -> Option<Self> {
+    pub(crate) fn parse(text: &str) -> Option<Self> {
         let text = text.to_ascii_lowercase();
         let singular = text.strip_suffix('s').filter(|kind| kind.len() > 2);
         match singular.unwrap_or(&text) {
@@ -40,11 +40,30 @@ impl Kind {
 }
 
 /// `KIND/NAME`, `KIND/NAMESPACE/NAME`, `NAMESPACE/KIND/NAME`, or a workload's `NAME` or `NAMESPACE/NAME`.
-#[derive(Debug, Clone, PartialEq, Eq)]
+#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) struct Resource {
     pub(crate) kind: Kind,
     pub(crate) namespace: Option<String>,
     pub(crate) name: String,
+}
+
+impl Resource {
+    pub(crate) fn namespace(name: &str) -> Self {
+        Self {
+            kind: Kind::Namespace,
+            namespace: None,
+            name: name.to_owned(),
+        }
+    }
+}
+
+impl std::fmt::Display for Resource {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &self.namespace {
+            Some(namespace) => write!(f, "{}/{namespace}/{}", self.kind.as_str(), self.name),
+            None => write!(f, "{}/{}", self.kind.as_str(), self.name),
+        }
+    }
 }
 
 impl FromStr for Resource {

@@ -74,6 +74,9 @@ pub(super) fn rows(
             sums.entry(name).or_default().add(&stats);
         }
     }
+    for tcp in sums.values_mut().filter_map(|stats| stats.tcp.as_mut()) {
+        tcp.failed = tcp.failed.max(tcp.denied);
+    }
     sums.retain(|key, _| {
         filter.has_namespace(&key.namespace)
             && filter.name.as_ref().is_none_or(|name| *name == key.name)

@@ -17,8 +17,20 @@ pub(crate) const NO_ENDPOINT: &str = "(no endpoint)";
 /// The codes that Linkerd counts as failures: UNKNOWN, DEADLINE_EXCEEDED, PERMISSION_DENIED, INTERNAL, UNAVAILABLE and
 /// DATA_LOSS.
 pub(crate) const GRPC_FAILURES: [&str; 6] = ["2", "4", "7", "13", "14", "15"];
-/// The response flags of traffic that a policy or its external authorizer denied.
-pub(crate) const DENIAL_FLAGS: [&str; 2] = ["DENY", "UAEX"];
+
+/// Whether a policy or its external authorizer denied the traffic, or a request's JWT was rejected.
+pub(crate) fn is_denial(flags: &str, status: Option<u16>) -> bool {
+    matches!(
+        (flags, status),
+        ("DENY" | "UAEX", _) | ("IDENTITY_ERROR", Some(401 | 403))
+    )
+}
+
+/// The status with which the next proxy refused a tunnel, from the error of the client's proxy.
+pub(crate) fn refusal_status(error: &str) -> Option<u16> {
+    let (_, rest) = error.split_once("status")?;
+    rest.trim_start_matches([':', ' ']).get(..3)?.parse().ok()
+}
 
 /// A workload or a service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
@@ -178,7 +190,11 @@ impl Sample {
         let series = Series {
             subject: *self.subjects.entry(subject).or_insert(next),
             measure,
-            is_denial: DENIAL_FLAGS.contains(&flags),
+            is_denial: is_denial(
+                flags,
+                line.label("response_code")
+                    .and_then(|code| code.parse().ok()),
+            ),
             is_udp: line.label("request_protocol") == Some("udp"),
             value: line.value,
         };
@@ -188,7 +204,7 @@ impl Sample {
         Some(())
     }
 
-    pub(super) fn elapsed_since(&self, earlier: &Self) -> Duration {
+    pub(crate) fn elapsed_since(&self, earlier: &Self) -> Duration {
         self.at.saturating_duration_since(earlier.at)
     }
 

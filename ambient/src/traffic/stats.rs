@@ -95,7 +95,7 @@ pub(crate) struct Stats {
 }
 
 impl Stats {
-    pub(super) fn add(&mut self, other: &Self) {
+    pub(crate) fn add(&mut self, other: &Self) {
         self.add_requests(other.requests.as_ref());
         self.add_connections(other.tcp.as_ref());
     }

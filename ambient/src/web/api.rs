@@ -11,10 +11,13 @@ use tokio::sync::Semaphore;
 
 use super::cache::Cached;
 use super::error::ApiError;
+use super::live::Live;
 use super::mesh::{MeshSource, ProxyEntry, read_report, reports};
-use super::sampler::Sampler;
+use super::sampler::{Sampler, unix_milliseconds};
 use super::{denials, explain, workload};
-use crate::commands::check;
+use crate::commands::{Scope, check};
+use crate::json::extended;
+use crate::traffic::Name;
 
 /// For the graph, and separately for the other routes, so that a slow check does not stop the graph.
 const MAX_CONCURRENT_REQUESTS: usize = 4;
@@ -32,6 +35,7 @@ type Handler = fn(&Api, &Query) -> Result<Bytes, ApiError>;
 pub(super) struct Api {
     source: Arc<MeshSource>,
     sampler: Arc<Sampler>,
+    live: Live,
     check: Cached<Bytes>,
     denials: Cached<Result<Bytes, ApiError>>,
     graph_permits: Arc<Semaphore>,
@@ -44,6 +48,7 @@ impl Api {
         Arc::new(Self {
             sampler: Sampler::start(Arc::clone(&source)),
             source,
+            live: Live::default(),
             check: Cached::default(),
             denials: Cached::default(),
             graph_permits: Arc::new(Semaphore::new(MAX_CONCURRENT_REQUESTS)),
@@ -55,6 +60,9 @@ impl Api {
     pub(super) async fn get(self: &Arc<Self>, uri: &Uri) -> Result<Bytes, ApiError> {
         let (handler, permits): (Handler, _) = match uri.path() {
             "/api/graph" => (Self::graph, &self.graph_permits),
+            "/api/overview" => (Self::overview, &self.graph_permits),
+            "/api/live" => (Self::live, &self.graph_permits),
+            "/api/about" => (Self::about, &self.query_permits),
             "/api/workload" => (Self::workload, &self.query_permits),
             "/api/check" => (Self::check, &self.query_permits),
             "/api/denials" => (Self::denials, &self.query_permits),
@@ -86,10 +94,41 @@ impl Api {
         Ok(self.sampler.latest()?.body.clone())
     }
 
+    fn about(&self, _: &Query) -> Result<Bytes, ApiError> {
+        let context = self
+            .source
+            .proxies
+            .uses_cluster()
+            .then(|| self.source.ztunnels().cluster.title().ok());
+        Ok(body(&json!({"context": context})))
+    }
+
+    fn overview(&self, query: &Query) -> Result<Bytes, ApiError> {
+        let namespace = value(query, "namespace").unwrap_or_default();
+        let latest = self.sampler.latest()?;
+        let hosts = latest
+            .external_hosts
+            .iter()
+            .filter(|host| namespace.is_empty() || host.namespace == namespace);
+        let page = json!({
+            "rows": latest.overview(namespace),
+            "externalHosts": Vec::from_iter(hosts),
+            "history": self.sampler.history(&Name::new(namespace, "")),
+        });
+        Ok(body(&latest.with_status(page, &latest.unread)))
+    }
+
+    fn live(&self, query: &Query) -> Result<Bytes, ApiError> {
+        Ok(body(
+            &self
+                .live
+                .events(value(query, "resource"), &*self.source.mesh()?)?,
+        ))
+    }
+
     fn workload(&self, query: &Query) -> Result<Bytes, ApiError> {
-        let required = |key: &str| match query.iter().find(|(name, _)| name == key) {
-            Some((_, value)) => Ok(value.as_str()),
-            None => Err(ApiError::bad_request(format!("{key} is required"))),
+        let required = |key| {
+            value(query, key).ok_or_else(|| ApiError::bad_request(format!("{key} is required")))
         };
         let (namespace, name) = (required("namespace")?, required("name")?);
         let latest = self.sampler.latest()?;
@@ -115,12 +154,22 @@ impl Api {
         let holders = Vec::from_iter(holders.take(MAX_CERTIFICATE_HOLDERS));
         let reports = reports(&holders, ProxyEntry::cached_report, &mut unread);
         let page = workload::page(node, &mesh.topology, &latest.graph, &l7, &reports);
+        let page = extended(
+            page,
+            json!({"history": self.sampler.history(&Name::new(namespace, name))}),
+        );
         Ok(body(&latest.with_status(page, &unread)))
     }
 
     fn check(&self, _: &Query) -> Result<Bytes, ApiError> {
         let source = Arc::clone(&self.source);
-        let read = move |_| body(&check::json(&check::findings(source.ztunnels())));
+        let read = move |_| {
+            let start = json!({"readAt": unix_milliseconds()});
+            body(&extended(
+                start,
+                check::json(&check::findings(source.ztunnels(), &Scope::default())),
+            ))
+        };
         Ok(self.check.get(CHECK_MAX_AGE, read))
     }
 
@@ -144,15 +193,23 @@ impl Api {
             Arc::default()
         });
         let denials = denials::list(&reports, &mesh.topology, &l7);
-        Ok(body(&json!({"denials": denials, "unread": unread})))
+        Ok(body(
+            &json!({"denials": denials, "unread": unread, "readAt": unix_milliseconds()}),
+        ))
     }
 
     fn explain(&self, query: &Query) -> Result<Bytes, ApiError> {
-        let form = explain::Form::parse(query)?;
-        Ok(body(&form.evaluate(&self.source)?))
+        Ok(body(&explain::respond(query, &self.source.proxies)?))
     }
 }
 
 fn body(value: &Value) -> Bytes {
     value.to_string().into()
+}
+
+fn value<'q>(query: &'q Query, key: &str) -> Option<&'q str> {
+    query
+        .iter()
+        .find(|(name, value)| name == key && !value.is_empty())
+        .map(|(_, value)| value.as_str())
 }

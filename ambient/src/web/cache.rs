@@ -5,6 +5,9 @@ use std::sync::{Mutex, PoisonError};
 use std::thread::{self, JoinHandle};
 use std::time::{Duration, Instant};
 
+/// A value that has been due for this long is not served: nobody has asked for a while.
+const MAX_OVERDUE: Duration = Duration::from_secs(20);
+
 pub(super) struct Cached<T>(Mutex<State<T>>);
 
 struct State<T> {
@@ -22,7 +25,7 @@ impl<T> Default for Cached<T> {
 }
 
 impl<T: Clone + Send + 'static> Cached<T> {
-    /// Returns the latest value, and waits only for the first. If it is older than `max_age`, a thread calls `read`
+    /// Returns the latest value, and waits only for the first and after a pause. If it is older than `max_age`, a thread calls `read`
     /// with it. Only one read runs at a time.
     pub(super) fn get(
         &self,
@@ -40,6 +43,9 @@ impl<T: Clone + Send + 'static> Cached<T> {
         let Some((at, value)) = state.latest.clone() else {
             return state.latest.insert(read(None)).1.clone();
         };
+        if at.elapsed() >= max_age.saturating_add(MAX_OVERDUE) && state.refresh.is_none() {
+            return state.latest.insert(read(Some(value))).1.clone();
+        }
         if at.elapsed() >= max_age && state.refresh.is_none() {
             let earlier = Some(value.clone());
             state.refresh = Some(thread::spawn(move || read(earlier)));
@@ -53,6 +59,16 @@ mod tests {
     use std::sync::mpsc;
 
     use super::*;
+
+    #[test]
+    fn a_value_from_before_a_pause_is_not_served() {
+        let latest = Some((Instant::now().checked_sub(MAX_OVERDUE).unwrap(), 1));
+        let cached = Cached(Mutex::new(State {
+            latest,
+            refresh: None,
+        }));
+        assert_eq!(cached.get(Duration::ZERO, |_| 2), 2);
+    }
 
     #[test]
     fn an_old_value_is_served_while_one_refresh_runs() {

@@ -8,16 +8,17 @@ use std::sync::Arc;
 use admin_api::waypoint::Failure;
 use serde_json::{Value, json};
 
-use super::dumps::{L7Config, Report};
+use super::dumps::Report;
 use super::policies;
 use super::topology::{Node, Topology, service_id};
 use crate::client::proxies::ProxyKind;
-use crate::traffic::DENIAL_FLAGS;
+use crate::gateway_config::L7Config;
+use crate::traffic::is_denial;
 
 const MAX_DENIALS: usize = 200;
 const HBONE_PORT: &str = ":15008";
 
-/// Whether a waypoint or gateway denied something because no ALLOW rule matched. It does not name the policies.
+/// Whether a waypoint or gateway denied something because no ALLOW rule matched. An older one does not name the policies.
 pub(super) fn needs_l7_config(report: &Arc<Report>) -> bool {
     report.proxy.kind != ProxyKind::Ztunnel
         && denials(report).any(|entry| is_implicit(&entry.reason))
@@ -36,7 +37,8 @@ pub(super) fn list(reports: &[Arc<Report>], topology: &Topology, l7: &L7Config) 
 
 fn denials(report: &Report) -> impl Iterator<Item = &Failure> {
     let failures = report.failures.iter();
-    failures.filter(|entry| DENIAL_FLAGS.contains(&&*entry.flag))
+    // An entry has no status. Each reason for rejecting a token names the JWT or the JWKS.
+    failures.filter(|entry| is_denial(&entry.flag, entry.reason.contains("Jw").then_some(401)))
 }
 
 fn denial(report: &Report, entry: &Failure, topology: &Topology, l7: &L7Config) -> Value {
@@ -64,7 +66,8 @@ fn denial(report: &Report, entry: &Failure, topology: &Topology, l7: &L7Config) 
     let address = destination.strip_suffix(HBONE_PORT).unwrap_or(destination);
     json!({
         "unixMilliseconds": entry.unix_milliseconds,
-        "proxy": {"kind": proxy.kind.as_str(), "name": proxy.name},
+        "proxy": {"kind": proxy.kind.as_str(), "name": proxy.name, "gateway": proxy.gateway},
+        "call": entry.details,
         "source": peer(&source, entry.identity.as_deref(), node_at(&source, topology)),
         "destination": peer(address, None, server),
         "policy": rule.map(|(policy, _)| policy).or_else(|| network_policies(reason)),

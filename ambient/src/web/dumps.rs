@@ -1,16 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The parts of config dumps that the dashboard keeps. Pure.
 
-use std::collections::BTreeMap;
-
-use admin_api::istiod::resources::{GatewayResources, GatewayRoute, Service, Settings};
 use admin_api::waypoint::{self, Failure};
 use admin_api::ztunnel;
 use serde::Serialize;
 use time::OffsetDateTime;
 
 use crate::client::proxies::ProxyKind;
-use crate::commands::ps::rfc3339;
+use crate::commands::ps::{hexadecimal, rfc3339};
 
 #[derive(Debug, Clone)]
 pub(super) struct ProxyPod {
@@ -48,7 +45,7 @@ impl Report {
                 identity: certificate.identity,
                 proxy: proxy.name.clone(),
                 state: certificate.state,
-                serial: leaf.map(|leaf| leaf.serial_number.clone()),
+                serial: leaf.map(|leaf| hexadecimal(&leaf.serial_number)),
                 valid_from: leaf.map(|leaf| leaf.valid_from.clone()),
                 valid_until: leaf.map(|leaf| leaf.expiration_time.clone()),
             }
@@ -58,6 +55,7 @@ impl Report {
             source: failure.src,
             identity: failure.src_identity,
             destination: Some(failure.dst.to_string()),
+            details: failure.details,
             flag: failure.flag,
             reason: failure.reason,
         });
@@ -79,7 +77,7 @@ impl Report {
                 identity,
                 proxy: proxy.name.clone(),
                 state: status,
-                serial: leaf.map(|leaf| leaf.serial.clone()),
+                serial: leaf.map(|leaf| hexadecimal(&leaf.serial)),
                 valid_from: leaf.and_then(|leaf| time(leaf.not_before)),
                 valid_until: leaf.and_then(|leaf| time(leaf.not_after)),
             }
@@ -89,47 +87,5 @@ impl Report {
             failures: state.recent_failures,
             proxy,
         }
-    }
-}
-
-/// What the control plane sends to waypoints and gateways, by NAMESPACE/NAME of the Gateway.
-#[derive(Default)]
-pub(super) struct L7Config(pub(super) BTreeMap<String, GatewayConfig>);
-
-#[derive(Default)]
-pub(super) struct GatewayConfig {
-    /// What applies to all its traffic.
-    pub(super) settings: Settings,
-    /// The services of a waypoint, by NAMESPACE/HOSTNAME.
-    pub(super) services: BTreeMap<String, Service>,
-    /// The routes of an ingress gateway.
-    pub(super) routes: Vec<GatewayRoute>,
-}
-
-impl L7Config {
-    pub(super) fn new(dump: GatewayResources) -> Self {
-        let mut config = Self::default();
-        for (key, entry) in dump.waypoint {
-            if let Some((_, gateway)) = config.entry(&key) {
-                gateway.settings = entry.resource;
-            }
-        }
-        for (key, entry) in dump.waypoint_service {
-            if let Some((name, gateway)) = config.entry(&key) {
-                gateway.services.insert(name.to_owned(), entry.resource);
-            }
-        }
-        for (key, entry) in dump.gateway_route {
-            if let Some((_, gateway)) = config.entry(&key) {
-                gateway.routes.push(entry.resource);
-            }
-        }
-        config
-    }
-
-    /// Splits "NAME for NAMESPACE/GATEWAY" into the name and that gateway's configuration.
-    fn entry<'k>(&mut self, key: &'k str) -> Option<(&'k str, &mut GatewayConfig)> {
-        let (name, gateway) = key.rsplit_once(" for ")?;
-        Some((name, self.0.entry(gateway.to_owned()).or_default()))
     }
 }

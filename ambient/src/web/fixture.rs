@@ -3,10 +3,11 @@
 
 use serde_json::{Value, json};
 
-use super::dumps::{L7Config, ProxyPod};
+use super::dumps::ProxyPod;
 use super::topology::Topology;
 use crate::client::proxies::ProxyKind;
 use crate::client::response::{ConfigDump, Response as _};
+use crate::gateway_config::L7Config;
 use crate::json::typed;
 use crate::traffic::{Edge, Name, Path, Peer, Reporter, Security, Stats};
 

@@ -1,8 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The service graph: the topology's nodes, with the figures and edges of `ambient stat` and `ambient edges`. Pure.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
+use admin_api::ztunnel::ExternalHost;
 use serde::Serialize;
 use serde_json::{Value, json};
 
@@ -20,6 +21,7 @@ pub(super) struct Figures {
     pub(super) workloads: Vec<Row>,
     pub(super) services: Vec<Row>,
     pub(super) edges: Vec<Edge>,
+    pub(super) external_hosts: Vec<ExternalHost>,
 }
 
 pub(super) struct Graph {
@@ -32,6 +34,8 @@ pub(super) struct Graph {
 pub(super) struct GraphEdge {
     /// The ids of the nodes that it passes; at least two.
     pub(super) path: Vec<String>,
+    /// Its destinations outside the mesh. Metrics do not tell them apart.
+    hosts: Vec<String>,
     /// As `ambient edges` prints it.
     #[serde(flatten)]
     figures: Value,
@@ -44,10 +48,25 @@ impl Graph {
             nodes: nodes.map(|node| (node.id.clone(), json_of(node))).collect(),
             edges: Vec::new(),
         };
+        let mut hosts = BTreeMap::<Name, BTreeSet<String>>::new();
+        for entry in figures.external_hosts {
+            hosts
+                .entry(Name::new(&entry.namespace, &entry.workload))
+                .or_default()
+                .insert(entry.host);
+        }
+
         for edge in figures.edges {
-            if let Some(path) = graph.path(topology, &edge) {
+            let is_external =
+                edge.path.service.is_none() && edge.path.destination.workload.name == UNKNOWN;
+            let hosts = hosts
+                .get(&edge.path.source.workload)
+                .filter(|_| is_external);
+            let hosts = Vec::from_iter(hosts.into_iter().flatten().cloned());
+            if let Some(path) = graph.path(topology, &edge, &hosts) {
                 graph.edges.push(GraphEdge {
                     path,
+                    hosts,
                     figures: edge.json(),
                 });
             }
@@ -68,7 +87,7 @@ impl Graph {
 
     /// The ids of the nodes that an edge passes. Adds those that the topology lacks. None for an inactive edge of a
     /// workload or service that is gone.
-    fn path(&mut self, topology: &Topology, edge: &Edge) -> Option<Vec<String>> {
+    fn path(&mut self, topology: &Topology, edge: &Edge, hosts: &[String]) -> Option<Vec<String>> {
         let workload = |peer: &Peer| {
             let node = named(&peer.workload, NodeKind::Workload)?;
             Some(Node {
@@ -79,7 +98,7 @@ impl Graph {
         let source = workload(&edge.path.source).unwrap_or_else(|| external("clients"));
         let service = (edge.path.service.as_ref()).and_then(|name| named(name, NodeKind::Service));
         let destination = match (workload(&edge.path.destination), &service) {
-            (None, None) => Some(external("destinations")),
+            (None, None) => Some(external_destination(hosts)),
             (destination, _) => destination,
         };
         let ends = match edge.kinds {
@@ -156,6 +175,19 @@ fn external(role: &str) -> Node {
     }
 }
 
+fn external_destination(hosts: &[String]) -> Node {
+    let name = match hosts {
+        [] => return external("destinations"),
+        [only] => only.clone(),
+        [first, others @ ..] => format!("{first} +{}", others.len()),
+    };
+    Node {
+        id: format!("external:host {name}"),
+        name,
+        ..external("destinations")
+    }
+}
+
 fn json_of(node: &Node) -> Value {
     json!({
         "id": node.id,
@@ -185,6 +217,7 @@ mod tests {
         };
         let figures = Figures {
             edges,
+            external_hosts: Vec::new(),
             workloads: vec![row(2)],
             services: vec![row(3)],
         };

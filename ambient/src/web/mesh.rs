@@ -7,20 +7,21 @@ use std::time::Duration;
 use serde_json::Value;
 
 use super::cache::Cached;
-use super::dumps::{L7Config, ProxyPod, Report};
+use super::dumps::{ProxyPod, Report};
 use super::error::{ApiError, unread};
 use super::topology::Topology;
-use crate::client::admin::{AdminRequest, Error};
+use crate::client::admin::Error;
 use crate::client::concurrently;
 use crate::client::proxies::{Proxies, Proxy, ProxyKind};
+use crate::client::response::ConfigDump;
 use crate::client::ztunnels::{CONFIG_DUMP, Ztunnels};
+use crate::gateway_config::{L7_CONFIG, L7Config};
+use crate::traffic::{Inventory, Name};
 
 const MAX_AGE: Duration = Duration::from_secs(10);
-/// The resources that the control plane sends to one waypoint or gateway are named "NAME for NAMESPACE/GATEWAY".
-const L7_CONFIG: AdminRequest<'_> = AdminRequest::Get("/debug/config_dump?name=%20for%20");
 
 pub(super) struct MeshSource {
-    proxies: Proxies,
+    pub(super) proxies: Proxies,
     namespace: Option<String>,
     mesh: Cached<Result<Arc<Mesh>, ApiError>>,
     l7_config: Cached<Result<Arc<L7Config>, Value>>,
@@ -29,6 +30,7 @@ pub(super) struct MeshSource {
 pub(super) struct Mesh {
     pub(super) proxies: Vec<ProxyEntry>,
     pub(super) topology: Topology,
+    pub(super) inventory: Inventory,
     pub(super) unread: Vec<Value>,
 }
 
@@ -91,11 +93,20 @@ impl MeshSource {
         let discovery = self.proxies.discover(self.namespace.as_deref())?;
         let mut errors = discovery.errors;
         let mut topology = Topology::builder();
+        let mut inventory = Inventory::default();
+        let gateways = Vec::from_iter(
+            discovery
+                .proxies
+                .iter()
+                .map(|proxy| Name::new(&proxy.workload.0, &proxy.workload.1)),
+        );
+
         // Any ztunnel knows the whole mesh, unless it subscribes on demand.
         let proxies = discovery.proxies.iter();
         for ztunnel in proxies.filter(|proxy| proxy.kind == ProxyKind::Ztunnel) {
-            match ztunnel.admin().json(CONFIG_DUMP) {
+            match ztunnel.admin().json::<ConfigDump>(CONFIG_DUMP) {
                 Ok(dump) => {
+                    inventory = Inventory::from_dump(&dump.mesh, &gateways);
                     if topology.add(dump) {
                         break;
                     }
@@ -111,6 +122,7 @@ impl MeshSource {
         });
         Ok(Mesh {
             proxies: entries.collect(),
+            inventory,
             topology: topology.build(&pods),
             unread: errors.iter().map(unread).collect(),
         })

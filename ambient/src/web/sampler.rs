@@ -1,27 +1,33 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Samples the proxies' counters on a thread, while a browser asks for them, and builds the graph of a sliding window.
+//! Samples the proxies' counters on a thread, from the first request on, and builds the graph of a sliding window.
 
 use std::collections::{BTreeMap, VecDeque};
 use std::sync::{Arc, Condvar, Mutex, MutexGuard, PoisonError};
-use std::time::{Duration, Instant};
+use std::time::{Duration, Instant, UNIX_EPOCH};
 
+use admin_api::ztunnel::ExternalHost;
 use bytes::Bytes;
 use http::StatusCode;
 use serde_json::{Value, json};
 
 use super::error::{ApiError, unread};
 use super::graph::{Figures, Graph};
+use super::history::{self, History, Point};
 use super::mesh::{Mesh, MeshSource};
+use crate::client::admin::AdminRequest;
+use crate::client::concurrently;
+use crate::client::proxies::{Proxy, ProxyKind};
 use crate::commands::stat;
 use crate::json::extended;
-use crate::traffic::{Filter, Grouping, Inventory, Sample, Snapshot, Traffic};
+use crate::traffic::{Filter, Grouping, Inventory, Name, Row, Sample, Snapshot, Traffic};
 
 /// The pause between two samples.
 const INTERVAL: Duration = Duration::from_secs(3);
-/// The earlier samples that are kept. The window starts at the oldest.
-const WINDOW_SAMPLES: usize = 10;
-/// Sampling stops this long after the last request.
-const IDLE_TIMEOUT: Duration = Duration::from_secs(60);
+/// The same without a browser, for the history. Sampling stops when that is older than the last request.
+const UNWATCHED_INTERVAL: Duration = Duration::from_secs(15);
+const WATCH_TIMEOUT: Duration = Duration::from_secs(60);
+/// The window starts at the oldest sample within this time of the previous one.
+const WINDOW: Duration = Duration::from_secs(27);
 const FIRST_SAMPLE_TIMEOUT: Duration = Duration::from_secs(30);
 
 /// The mesh and its traffic at the latest sample.
@@ -31,16 +37,34 @@ pub(super) struct Observation {
     pub(super) unread: Vec<Value>,
     /// The response to `/api/graph`.
     pub(super) body: Bytes,
+    pub(super) external_hosts: Vec<ExternalHost>,
+    namespaces: Vec<Row>,
+    workloads: Vec<Row>,
+    read_at: u128,
     /// None after the first sample.
     window: Option<Duration>,
 }
 
 impl Observation {
+    /// The workloads of a namespace or, if it is empty, the namespaces.
+    pub(super) fn overview(&self, namespace: &str) -> Vec<Value> {
+        let rows = if namespace.is_empty() {
+            &self.namespaces
+        } else {
+            &self.workloads
+        };
+        rows.iter()
+            .filter(|row| namespace.is_empty() || row.name.namespace == namespace)
+            .map(Row::json)
+            .collect()
+    }
+
     pub(super) fn with_status(&self, response: Value, unread: &[Value]) -> Value {
         let status = json!({
             "sampling": self.window.is_none(),
             "windowSeconds": self.window.unwrap_or_default().as_secs_f64(),
             "unread": unread,
+            "readAt": self.read_at,
         });
         extended(response, status)
     }
@@ -56,12 +80,12 @@ pub(super) struct Sampler {
 struct State {
     last_request: Option<Instant>,
     latest: Option<Result<Arc<Observation>, ApiError>>,
+    history: History,
 }
 
 impl State {
-    fn is_idle(&self) -> bool {
-        self.last_request
-            .is_none_or(|at| at.elapsed() > IDLE_TIMEOUT)
+    fn has_request_within(&self, time: Duration) -> bool {
+        self.last_request.is_some_and(|at| at.elapsed() <= time)
     }
 }
 
@@ -89,31 +113,43 @@ impl Sampler {
         })
     }
 
+    pub(super) fn history(&self, name: &Name) -> Vec<Point> {
+        self.lock().history.of(name)
+    }
+
     fn run(&self, source: &Arc<MeshSource>) {
         let mut window = Window::default();
         loop {
-            if self.lock().is_idle() {
-                // The next request gets the graph at once, but without rates, which would be outdated by then.
-                let earlier = self.lock().latest.clone().and_then(Result::ok);
-                let without_rates = |earlier: Arc<Observation>| {
-                    Arc::new(observe(Arc::clone(&earlier.mesh), &mut Window::default()))
-                };
-                let latest = earlier.map(without_rates).map(Ok);
-                self.lock().latest = latest;
+            let mut state = self.lock();
+            if !state.has_request_within(history::LENGTH) {
+                state.latest = None;
                 window = Window::default();
             }
             drop(
                 self.changed
-                    .wait_while(self.lock(), |state| state.is_idle()),
+                    .wait_while(state, |state| !state.has_request_within(history::LENGTH)),
             );
+
             let observation = source.mesh().map(|mesh| observe(mesh, &mut window));
-            if observation.is_err() {
-                window = Window::default();
-            }
             let mut state = self.lock();
+            match &observation {
+                Ok(it) => state.history.record(
+                    it.read_at,
+                    it.window.unwrap_or_default(),
+                    &it.namespaces,
+                    &it.workloads,
+                ),
+                Err(_) => window = Window::default(),
+            }
             state.latest = Some(observation.map(Arc::new));
             self.changed.notify_all();
+
             drop(self.changed.wait_timeout_while(state, INTERVAL, |_| true));
+            drop(self.changed.wait_timeout_while(
+                self.lock(),
+                UNWATCHED_INTERVAL - INTERVAL,
+                |state| !state.has_request_within(WATCH_TIMEOUT),
+            ));
         }
     }
 
@@ -137,9 +173,14 @@ impl Window {
         for (name, sample) in snapshot {
             let later = self.later.entry(name.clone()).or_default();
             later.push_back(sample);
-            if later.len() == WINDOW_SAMPLES || !self.oldest.contains_key(&name) {
+            while let Some(newest) = later.back()
+                && self
+                    .oldest
+                    .get(&name)
+                    .is_none_or(|oldest| newest.elapsed_since(oldest) > WINDOW)
+            {
                 self.oldest
-                    .extend(later.pop_front().map(|next| (name, next)));
+                    .extend(later.pop_front().map(|next| (name.clone(), next)));
             }
         }
     }
@@ -154,7 +195,9 @@ fn observe(mesh: Arc<Mesh>, window: &mut Window) -> Observation {
     let traffic = Traffic::between(start, &snapshot);
     let (filter, inventory) = (Filter::default(), Inventory::default());
     let rows = |grouping| traffic.rows(grouping, &filter, &inventory);
+    let external_hosts = external_hosts(&proxies);
     let figures = Figures {
+        external_hosts: external_hosts.clone(),
         workloads: rows(Grouping::Workloads),
         services: rows(Grouping::Services),
         edges: traffic.edges(&filter),
@@ -163,6 +206,10 @@ fn observe(mesh: Arc<Mesh>, window: &mut Window) -> Observation {
         graph: Graph::new(&mesh.topology, figures),
         unread: [mesh.unread.clone(), errors.iter().map(unread).collect()].concat(),
         body: Bytes::new(),
+        external_hosts,
+        namespaces: traffic.rows(Grouping::Namespaces, &filter, &mesh.inventory),
+        workloads: traffic.rows(Grouping::Workloads, &filter, &mesh.inventory),
+        read_at: unix_milliseconds(),
         window: (!is_first).then_some(traffic.window),
         mesh,
     };
@@ -174,11 +221,49 @@ fn observe(mesh: Arc<Mesh>, window: &mut Window) -> Observation {
     observation
 }
 
+/// Those of the history's length, summed over the nodes. An older ztunnel has none, and the sample reports one that does not respond.
+fn external_hosts(proxies: &[Arc<Proxy>]) -> Vec<ExternalHost> {
+    let ztunnels = Vec::from_iter(
+        proxies
+            .iter()
+            .filter(|proxy| proxy.kind == ProxyKind::Ztunnel),
+    );
+    let lists = concurrently(&ztunnels, |ztunnel| {
+        ztunnel
+            .admin()
+            .json::<Vec<ExternalHost>>(AdminRequest::Get("/debug/external"))
+    });
+    let mut sums = BTreeMap::<_, ExternalHost>::new();
+    for host in lists
+        .into_iter()
+        .flatten()
+        .flatten()
+        .filter(|host| host.idle_seconds <= history::LENGTH.as_secs())
+    {
+        let entry = sums.entry((
+            host.namespace.clone(),
+            host.workload.clone(),
+            host.host.clone(),
+            host.port,
+        ));
+        let entry = entry.and_modify(|sum| {
+            sum.connections += host.connections;
+            sum.failed += host.failed;
+            sum.idle_seconds = sum.idle_seconds.min(host.idle_seconds);
+        });
+        entry.or_insert(host);
+    }
+    sums.into_values().collect()
+}
+
+pub(super) fn unix_milliseconds() -> u128 {
+    UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()
+}
+
 #[cfg(test)]
 mod tests {
     use super::*;
-    use crate::client::proxies::ProxyKind;
-    use crate::traffic::{Name, Reporter};
+    use crate::traffic::Reporter;
 
     #[test]
     fn the_window_slides_for_each_proxy_and_forgets_those_that_are_gone() {
@@ -201,7 +286,7 @@ mod tests {
         let traffic = Traffic::between(&window.oldest, &snapshot(50, &["gone", "new", "old"]));
         let windows = traffic.windows.iter();
         let seconds = Vec::from_iter(windows.map(|(name, time)| (&**name, time.as_secs())));
-        assert_eq!(seconds, [("new", 2), ("old", WINDOW_SAMPLES as u64)]);
+        assert_eq!(seconds, [("new", 2), ("old", WINDOW.as_secs() + 1)]);
         assert_eq!(window.later.len(), 2);
     }
 }

@@ -6,12 +6,13 @@ use std::sync::Arc;
 
 use serde_json::{Value, json};
 
-use super::dumps::{L7Config, Report};
+use super::dumps::Report;
 use super::graph::{Graph, GraphEdge};
+use super::policies;
 use super::policies::AppliedPolicy;
-use super::routes::Route;
 use super::topology::{Node, Topology};
-use super::{policies, routes};
+use crate::gateway_config::L7Config;
+use crate::gateway_config::routes::{self, Route};
 
 /// `reports` are those of the proxies that hold its certificates.
 pub(super) fn page(

@@ -34,7 +34,7 @@ export function busyMesh(namespaces) {
       source: peer(from),
       destination: peer(to),
       service: { namespace: peer(to).namespace, name: peer(to).workload },
-      hops: [],
+      hops: [], hosts: [],
       mutualTls: true,
       security: "mutual_tls",
       active: true,
@@ -45,6 +45,7 @@ export function busyMesh(namespaces) {
   const indexes = Array.from({ length: SERVICES }, (_, index) => index);
   const callees = (/** @type {number} */ index) => [2 * index - (index % namespaces) + namespaces, 2 * index - (index % namespaces) + 2 * namespaces];
   return {
+    readAt: Date.now(),
     sampling: false,
     windowSeconds: 10,
     unread: [],

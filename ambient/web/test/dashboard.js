@@ -58,10 +58,10 @@ async function openStore(page) {
   for (const name of [
     /^store\/ingress-istio to store\/frontend, [\d.]+ req\/s$/,
     /^outside\/legacy to store\/frontend, [\d.]+ conn\/s, plaintext$/,
-    /^store\/frontend to store\/waypoint, [\d.]+ req\/s, [\d.]+% errors$/,
-    /^store\/frontend to store\/waypoint, [\d.]+ req\/s, [\d.]+% denied$/,
-    /^store\/waypoint to store\/catalog, /,
-    /^store\/waypoint to store\/orders, /,
+    /^store\/frontend to store\/waypoint, [\d.]+ req\/s, [\d.]+% errors, [\d.]+% denied$/,
+    /^store\/waypoint to store\/catalog, [\d.]+ req\/s, [\d.]+% errors$/,
+    /^store\/waypoint to store\/orders, [\d.]+ req\/s, [\d.]+% denied$/,
+    /^store\/orders to host.lab.example, /,
     /^store\/orders to store\/database, [\d.]+ conn\/s$/,
     /^store\/catalog to store\/database, [\d.]+ conn\/s$/,
   ]) {
@@ -71,7 +71,7 @@ async function openStore(page) {
 
 pageTest("a mesh without traffic has empty states", async (page) => {
   await page.goto("/");
-  await shows(page, "No traffic yet");
+  await shows(page, "No recent traffic");
   await screenshot(page, "empty");
   await page.getByRole("link", { name: "Show idle services and workloads" }).click();
   await item(page, "service shop/web").waitFor();
@@ -113,13 +113,13 @@ pageTest("the graph shows hops, rates, errors, denials and plaintext", async (pa
     sendTraffic("outside/legacy", ["frontend.store"]),
     sendTraffic("store/deploy/frontend", ["catalog/[1-7]", "catalog/fail/1000000000", "orders/[1-3]", "orders/admin"]),
     sendTraffic("store/deploy/catalog", ["database"]),
-    sendTraffic("store/deploy/orders", ["database"]),
+    sendTraffic("store/deploy/orders", ["database", "host.lab.example:8080"]),
     sendTraffic("shop/stranger", ["vault"]),
   );
   await openStore(page);
   await item(page, "gateway store/ingress-istio").waitFor();
   await item(page, "workload outside/legacy, not in the mesh").waitFor();
-  assert.equal(await item(page, "waypoint store/waypoint").count(), 2);
+  assert.equal(await item(page, "waypoint store/waypoint").count(), 1);
 
   const line = (/** @type {RegExp} */ name) =>
     item(page, name).locator(".line").evaluate((path) => {
@@ -197,21 +197,47 @@ pageTest("a workload's page has its traffic, policies, routes and certificate, w
 
 pageTest("denials name the deciding rule and link to the explain form", async (page) => {
   await page.goto("/#/denials");
-  await row(page, "Recent denials", /store\/frontend .* store\/orders .* store\/no-admin, rule 1/);
-  await row(page, "Recent denials", /shop\/stranger .* No ALLOW rule matched shop\/vault-clients/);
+  await row(page, "Recent denials", /store\/frontend .* store\/orders .* GET \/admin .* store\/no-admin, rule 1/);
+  await row(page, "Recent denials", /shop\/stranger .* tcp, port 8080 No ALLOW rule matched shop\/vault-clients/);
   await screenshot(page, "denials");
   await page.getByRole("link", { name: "Explain shop/stranger" }).first().click();
-  await shows(page, "Add :PORT to the destination");
-  await page.getByLabel("Destination").press("End");
-  await page.keyboard.type(":8080\n");
   await shows(page, /^NOT ALLOWED.*vault-clients/);
   await page.goBack();
   await page.getByRole("link", { name: "Explain store/frontend" }).first().click();
-  await shows(page, "does not record the method");
-  await page.getByLabel("Path").fill("/admin");
-  await page.getByRole("button", { name: "Explain" }).click();
   await shows(page, /^NOT ALLOWED.*no-admin/);
   await screenshot(page, "explain");
+});
+
+pageTest("the overview has namespaces, charts and external hosts, and names its cluster and its age", async (page) => {
+  await page.goto("/#/namespaces");
+  await row(page, "Namespaces", /^store 6 of 6 [\d.]+ [\d.]+%/);
+  await row(page, "External hosts", /^host.lab.example store\/orders 8080 [1-9]/);
+  await page.getByRole("figure", { name: "Requests per second" }).getByText(/^all [1-9]/).waitFor();
+  await page.getByRole("banner").getByText(/^lab /).waitFor();
+  await shows(page, /^Read \d+ s ago/);
+  await screenshot(page, "namespaces");
+});
+
+pageTest("a table sorts by a column, and keeps the order at a refresh", async (page) => {
+  await page.goto("/#/namespaces?namespace=store");
+  const workloads = page.getByRole("table", { name: "Workloads" });
+  const first = () => workloads.getByRole("cell").first().innerText();
+  await workloads.getByRole("button", { name: "Requests/s" }).click();
+  assert.equal(await first(), "frontend");
+  await workloads.getByRole("button", { name: "Name" }).dblclick();
+  for (let round = 0; round < 2; round++) await page.waitForResponse("**/api/overview*");
+  assert.equal(await first(), "waypoint");
+});
+
+pageTest("live traffic has requests, connections and denials", async (page) => {
+  await page.goto("/#/live?resource=svc/store/orders");
+  await row(page, "Latest traffic", /store\/frontend store\/orders GET \/1 200/);
+  await row(page, "Latest traffic", /GET \/admin denied 403 .*no-admin/);
+  assert.equal(await page.getByRole("row", { name: "catalog" }).count(), 0);
+  await screenshot(page, "live");
+  await page.getByLabel("Resource").fill("ns/shop");
+  await page.keyboard.press("Enter");
+  await row(page, "Latest traffic", /shop\/stranger shop\/vault connection denied/);
 });
 
 pageTest("explain reports bad input, shows markup as text, and keeps headers out of the URL", async (page) => {
@@ -278,6 +304,8 @@ pageTest("no page is wider than a narrow window", async (page) => {
   for (const [name, view, text] of /** @type {const} */ ([
     ["graph", "graph?focus=store/orders", "req/s"],
     ["workload", "workload?namespace=store&name=orders", "store/no-admin"],
+    ["namespaces", "namespaces", "External hosts"],
+    ["live", "live", "Latest traffic"],
     ["denials", "denials", "Deciding rule"],
     ["explain", "explain?source=shop/client&destination=vault.shop:80", "Steps"],
   ])) {
@@ -357,7 +385,7 @@ pageTest("traffic between 500 services is grouped, or listed if that is not enou
 pageTest("a proxy that cannot be read is named, and the rest is still shown", async (page) => {
   await Promise.all(traffic.map((stop) => stop()));
   e2e(["kill", "ztunnel-b", "--stay-down"]);
-  await page.goto("/#/graph?namespace=store");
+  await page.goto("/#/graph?namespace=store&idle=1");
   await page.getByText("could not be read").click();
   await refreshed(page);
   await page.getByRole("listitem").filter({ hasText: /ztunnel/ }).first().waitFor();
@@ -368,7 +396,7 @@ pageTest("a proxy that cannot be read is named, and the rest is still shown", as
 pageTest("an unknown workload and a server that is gone are errors", async (page) => {
   await page.goto("/#/workload?namespace=store&name=absent");
   await page.getByRole("alert").getByText("Cannot load the workload").waitFor();
-  await page.goto("/#/graph?namespace=store");
+  await page.goto("/#/graph?namespace=store&idle=1");
   await item(page, "gateway store/ingress-istio").waitFor();
   await dashboard.stop();
   await page.getByRole("alert").getByText(/out of date.*not reachable/).waitFor();

@@ -12,7 +12,7 @@ import { summarize } from "../traffic.js";
 const edge = (security, opened, failed) => {
   const peer = { namespace: "shop", workload: "web", identity: null };
   const tcp = { open: 0, opened, failed, denied: 0, readBytes: 0, writeBytes: 0, readBytesPerSecond: 0, writeBytesPerSecond: 0 };
-  return { path: [], source: peer, destination: peer, service: null, hops: [], mutualTls: security === "mutual_tls", security, active: opened > 0, requests: null, tcp };
+  return { path: [], source: peer, destination: peer, service: null, hops: [], hosts: [], mutualTls: security === "mutual_tls", security, active: opened > 0, requests: null, tcp };
 };
 
 test("an edge is not idle before the first window ends", () => {

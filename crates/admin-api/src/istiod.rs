@@ -37,6 +37,8 @@ pub struct Problems {
     pub notes: Vec<String>,
     /// The findings of each object that has any.
     pub objects: BTreeMap<String, Vec<String>>,
+    /// The same with their codes, and those of the severity `info`. Older versions have none.
+    pub findings: Vec<Finding>,
     /// The traffic that each of those objects applies to.
     pub affects: BTreeMap<String, AffectedTraffic>,
     /// Why proxies of this replica are not served, by proxy.
@@ -44,6 +46,59 @@ pub struct Problems {
     /// What this replica cannot read. Proxies go on with the last value of each, if there is one.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub unknown: Vec<UnknownInput>,
+}
+
+/// A misconfiguration of an object.
+#[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Finding {
+    pub object: String,
+    pub field: String,
+    pub message: String,
+    pub code: String,
+    /// `error`, `warning` or `info`.
+    pub severity: String,
+    pub fix: String,
+}
+
+impl Problems {
+    /// [`Self::findings`], or those of an older version, which have no code.
+    pub fn all_findings(&self) -> Vec<Finding> {
+        if !self.findings.is_empty() {
+            return self.findings.clone();
+        }
+        let all = self
+            .objects
+            .iter()
+            .flat_map(|(object, messages)| messages.iter().map(move |message| (object, message)));
+        all.map(|(object, message)| Finding {
+            object: object.clone(),
+            message: message.clone(),
+            severity: "warning".to_owned(),
+            ..Finding::default()
+        })
+        .collect()
+    }
+}
+
+impl Finding {
+    pub fn is_info(&self) -> bool {
+        self.severity == "info"
+    }
+
+    /// The object's namespace, or the name of a Namespace.
+    pub fn namespace(&self) -> &str {
+        self.object.split([' ', '/']).nth(1).unwrap_or_default()
+    }
+}
+
+impl std::fmt::Display for Finding {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        match &*self.field {
+            "" => write!(f, "{}: {}", self.object, self.message),
+            field => write!(f, "{}: {field}: {}", self.object, self.message),
+        }
+    }
 }
 
 /// A Secret, ConfigMap, JWKS, remote cluster or Wasm module that cannot be read.
@@ -91,6 +146,13 @@ pub struct Stream {
     pub namespace: String,
     /// The bytes that all streams of its pod or machine count towards their budget.
     pub client_bytes: usize,
+}
+
+impl Stream {
+    /// POD.NAMESPACE, from a node ID `KIND~ADDRESS~POD.NAMESPACE~DOMAIN`.
+    pub fn client(&self) -> &str {
+        self.node.split('~').nth(2).unwrap_or(&self.node)
+    }
 }
 
 /// The state of one type's subscription.

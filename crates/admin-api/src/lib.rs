@@ -5,7 +5,9 @@
 //! |---|---|
 //! | [`mesh`] | the workloads, services and policies in both proxies' `/config_dump` |
 //! | [`ztunnel`], [`waypoint`] | the rest of each proxy's `/config_dump`, and its `/debug/explain` |
+//! | [`explain`] | what one proxy would do with a call |
 //! | [`dry_run`], [`tap`] | policy dry runs and live events of both proxies |
+//! | [`test_app`] | the pods of the connectivity test |
 //! | [`istiod`] | the control plane's debug pages |
 //! | [`preflight`], [`ipam`] | the node agent's preflight report, and the IPAM agent's `/healthz` |
 //!
@@ -18,12 +20,14 @@
 //! - an enum has a variant for unknown values.
 
 pub mod dry_run;
+pub mod explain;
 pub mod ipam;
 pub mod istiod;
 pub mod mesh;
 mod open;
 pub mod preflight;
 pub mod tap;
+pub mod test_app;
 pub mod waypoint;
 pub mod ztunnel;
 

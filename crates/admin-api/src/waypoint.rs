@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A waypoint's or gateway's own state in its `/config_dump`, and its `/debug/explain`.
+//! A waypoint's or gateway's own state in its `/config_dump`.
 
 use std::borrow::Cow;
 use std::collections::BTreeMap;
@@ -11,6 +11,7 @@ use serde::{Deserialize, Serialize};
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct State {
+    pub version: String,
     /// The settings, by their variables' names.
     pub config: BTreeMap<String, String>,
     /// The state of each identity's certificate, including any issuance or renewal error.
@@ -31,7 +32,32 @@ pub struct CertificateDetails {
     pub not_after: u64,
 }
 
-/// A denied request, or a connection that failed.
+/// What is known of a failure beyond its addresses. ztunnel's failures have it too.
+#[derive(Debug, Clone, Default, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct FailureDetails {
+    /// NAMESPACE/WORKLOAD of the client.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub caller: Option<String>,
+    /// The host name of the service.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub service: Option<String>,
+    /// The port that the client asked this proxy for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub port: Option<u16>,
+    /// `udp`, or a request's scheme.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub protocol: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub method: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub host: Option<String>,
+    /// Without the query, which may hold credentials.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub path: Option<String>,
+}
+
+/// A request or a connection that was denied or failed.
 #[derive(Debug, Clone, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]
 pub struct Failure {
@@ -43,31 +69,9 @@ pub struct Failure {
     /// The CONNECT authority.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub destination: Option<String>,
+    #[serde(flatten)]
+    pub details: FailureDetails,
     /// The response flag.
     pub flag: Cow<'static, str>,
     pub reason: String,
-}
-
-/// `/debug/explain`: how a request would be authorized and routed.
-#[derive(Debug, Default, PartialEq, Serialize, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
-pub struct Explanation {
-    pub allowed: bool,
-    /// The reason for the decision.
-    #[serde(rename = "why")]
-    pub reason: String,
-    /// The ext_authz providers that must allow the request first, each with the matching rule.
-    #[serde(rename = "asks", skip_serializing_if = "Vec::is_empty")]
-    pub authorizers: Vec<String>,
-    /// The verdict if dry-run policies were enforced.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub dry_run: Option<String>,
-    /// The matching route rule.
-    #[serde(skip_serializing_if = "Option::is_none")]
-    pub route: Option<String>,
-    /// The destination. Of several weighted backends, a random one is shown.
-    #[serde(rename = "leadsTo", skip_serializing_if = "Option::is_none")]
-    pub destination: Option<String>,
-    /// Caveats. The key is present even if there are none.
-    pub notes: Vec<String>,
 }

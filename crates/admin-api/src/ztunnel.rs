@@ -30,6 +30,21 @@ pub struct PathAttempt {
     pub error: Option<String>,
 }
 
+/// An entry of `/debug/external`: the connections of a workload to a destination that the mesh does not know.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct ExternalHost {
+    pub namespace: String,
+    pub workload: String,
+    /// The name that a pod of the namespace last resolved to the address, or else the address.
+    pub host: String,
+    pub port: u16,
+    pub connections: u64,
+    pub failed: u64,
+    /// The time since the last connection was opened.
+    pub idle_seconds: u64,
+}
+
 /// The keys of the config dump beside those of [`crate::mesh::Mesh`].
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -171,6 +186,8 @@ pub struct Failure {
     #[serde(skip_serializing_if = "Option::is_none")]
     pub src_identity: Option<String>,
     pub dst: SocketAddr,
+    #[serde(flatten)]
+    pub details: crate::waypoint::FailureDetails,
     /// The response flag.
     #[serde(default)]
     pub flag: Cow<'static, str>,
@@ -211,6 +228,9 @@ pub struct Explanation {
     /// Caveats, and current problems that are independent of policy.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
+    /// What the client's side decides, for a reader that asks each later proxy itself. Older ztunnels do not report it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub departure: Option<crate::explain::Report>,
 }
 
 impl Explanation {
@@ -273,6 +293,12 @@ pub enum Transport {
     Linkerd,
     #[serde(rename = "plain")]
     Plain,
+    /// Between two pods of one ztunnel, without a tunnel.
+    #[serde(rename = "same-node")]
+    SameNode,
+    /// TLS that an ingress gateway terminates, or that a proxy originates.
+    #[serde(rename = "tls")]
+    Tls,
     #[serde(untagged)]
     Other(String),
 }
@@ -284,8 +310,11 @@ pub enum HopTarget {
     Endpoint,
     #[serde(rename = "waypoint")]
     Waypoint,
+    /// An east-west gateway.
     #[serde(rename = "gateway")]
     Gateway,
+    #[serde(rename = "ingress")]
+    Ingress,
     /// A destination unknown to the mesh.
     #[serde(rename = "outside")]
     Outside,

@@ -21,6 +21,7 @@ pub mod memory;
 pub mod netns;
 pub mod seqpacket;
 pub mod socket;
+pub mod socket_table;
 pub mod tcp_md5;
 pub mod tun;
 pub mod udp;

@@ -144,13 +144,31 @@ pub(crate) fn from_yaml<'i>(
     for event in Parser::new_from_str_with_options(text, options) {
         let (event, span) = event.map_err(|error| SyntaxError {
             line: line(error.marker().line()),
-            reason: format!("not valid YAML: {}", error.info()),
+            reason: format!(
+                "not valid YAML: {}{}",
+                error.info(),
+                odd_space_near(text, error.marker().line()).unwrap_or_default()
+            ),
         })?;
         builder
             .event(event, line(span.start.line()).unwrap_or(0))
             .map_err(|error| builder.documents.over_budget.take().unwrap_or(error))?;
     }
     Ok(builder.documents)
+}
+
+/// Names a space that YAML reads as text, which copying from a web page can add. The parser may fail one line after it.
+fn odd_space_near(text: &str, line: usize) -> Option<String> {
+    let mut near = text
+        .lines()
+        .skip(line.saturating_sub(2))
+        .take(2)
+        .flat_map(str::chars);
+    let space = near.find(|c| c.is_whitespace() && !c.is_ascii())?;
+    Some(format!(
+        "; this line or the one before has U+{:04X}, a non-breaking or other special space",
+        u32::from(space)
+    ))
 }
 
 fn line(line: usize) -> Option<u32> {

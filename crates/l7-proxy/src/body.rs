@@ -92,7 +92,7 @@ pub struct RequestBody {
 }
 
 /// The client's body, or what filters make of it.
-type Source = Either<Incoming, AnyBody>;
+pub(crate) type Source = Either<Incoming, AnyBody>;
 
 struct ReadAhead {
     frames: VecDeque<Frame<Bytes>>,
@@ -112,7 +112,7 @@ impl RequestBody {
         self.inner = Either::Right(filter(original));
     }
 
-    fn from_source(inner: Source, stats: Arc<RequestBodyStats>) -> Self {
+    pub(crate) fn from_source(inner: Source, stats: Arc<RequestBodyStats>) -> Self {
         Self {
             inner,
             stats,

@@ -32,8 +32,8 @@ use crate::dial_guard::ForbiddenAddress;
 use crate::dialer::{DirectDialer, dial, tunnel_key};
 use crate::downstream::DownstreamPeer;
 use crate::endpoints::{
-    BreakerPermit, ClientTarget, EndpointGuard, EndpointLocation, PickInput, PickedEndpoint,
-    ResolvedEndpoint, UpstreamTransport, client_target, declared,
+    BreakerPermit, ClientTarget, DestinationState, EndpointGuard, EndpointLocation, PickInput,
+    PickedEndpoint, ResolvedEndpoint, UpstreamTransport, client_target, declared,
 };
 use crate::failover;
 use crate::failure::Failure;
@@ -87,31 +87,19 @@ pub(crate) async fn connect_for(
     let policy = destination.policy();
     let dest_state = proxy.endpoints.destination_state(destination);
     let permit = dest_state.acquire(BreakerResource::Connection, &policy.limits)?;
-    // For TCP, the source IP is the only possible hash key.
-    let key = match &policy.balancing {
-        LbPolicy::Hash(source) => source.key(HashInput {
-            headers: &HeaderMap::new(),
-            query: None,
-            client: downstream.balancing_address(),
-        }),
-        _ => None,
+    let pick = |tried: &[Endpoint]| {
+        pick(
+            proxy,
+            downstream,
+            Pick {
+                destination,
+                dest_state: &dest_state,
+                target,
+                tried,
+            },
+        )
     };
     let mut tried: Vec<Endpoint> = Vec::new();
-    let pick = |tried: &[Endpoint]| {
-        let input = PickInput {
-            destination,
-            policy,
-            dest_state: &dest_state,
-            key,
-            pin: None,
-            tried,
-            caller: downstream.identity.as_ref(),
-            client: Some(downstream.balancing_address()),
-            requested: target,
-            reach: downstream.reach,
-        };
-        failover::pick(proxy, downstream.worker, &proxy.state.read(), input)
-    };
     let mut picked = pick(&tried)?;
     let mut tried_domains = Vec::new();
     loop {
@@ -166,8 +154,48 @@ pub(crate) async fn connect_for(
     }
 }
 
+/// What the endpoint of a connection is picked from.
+#[derive(Clone, Copy)]
+pub(crate) struct Pick<'a> {
+    pub destination: &'a Destination,
+    pub dest_state: &'a DestinationState,
+    pub target: ClientTarget<'a>,
+    pub tried: &'a [Endpoint],
+}
+
+pub(crate) fn pick(
+    proxy: &Proxy,
+    downstream: &DownstreamPeer,
+    from: Pick<'_>,
+) -> Result<PickedEndpoint, Failure> {
+    let policy = from.destination.policy();
+    // For TCP, the source IP is the only possible hash key.
+    let key = match &policy.balancing {
+        LbPolicy::Hash(source) => source.key(HashInput {
+            headers: &HeaderMap::new(),
+            query: None,
+            client: downstream.balancing_address(),
+        }),
+        _ => None,
+    };
+
+    let input = PickInput {
+        destination: from.destination,
+        policy,
+        dest_state: from.dest_state,
+        key,
+        pin: None,
+        tried: from.tried,
+        caller: downstream.identity.as_ref(),
+        client: Some(downstream.balancing_address()),
+        requested: from.target,
+        reach: downstream.reach,
+    };
+    failover::pick(proxy, downstream.worker, &proxy.state.read(), input)
+}
+
 /// Denies an opaque connection that no NetworkPolicy allows, or that a rule with HTTP conditions may match.
-fn authorize(
+pub(crate) fn authorize(
     proxy: &Proxy,
     downstream: &DownstreamPeer,
     endpoint: &mut ResolvedEndpoint,
@@ -296,6 +324,24 @@ fn proxy_header(
     }
 }
 
+/// Applies the dial guard.
+pub(crate) fn check_address(
+    proxy: &Proxy,
+    destination: &Destination,
+    resolved: &ResolvedEndpoint,
+) -> Result<(), Failure> {
+    let to = resolved.address;
+    let checked = proxy
+        .dial_guard
+        .check(to.ip(), &proxy.local, &proxy.state.read().mesh);
+    if let Err(reason) = checked
+        && !(reason == ForbiddenAddress::Own && is_own_listener(proxy, destination, resolved))
+    {
+        return Err(Failure::ForbiddenAddress { to, reason });
+    }
+    Ok(())
+}
+
 /// Makes one connect attempt. `version` is the HTTP version, or `None` for opaque TCP.
 pub(crate) async fn connect_endpoint(
     proxy: &Proxy,
@@ -410,14 +456,7 @@ async fn open_transport(
     resolved: &ResolvedEndpoint,
 ) -> Result<Connected, Failure> {
     let to = resolved.address;
-    let checked = proxy
-        .dial_guard
-        .check(to.ip(), &proxy.local, &proxy.state.read().mesh);
-    if let Err(reason) = checked
-        && !(reason == ForbiddenAddress::Own && is_own_listener(proxy, destination, resolved))
-    {
-        return Err(Failure::ForbiddenAddress { to, reason });
-    }
+    check_address(proxy, destination, resolved)?;
 
     let pool = &proxy.worker(downstream.worker).tunnels;
     let request_for = |authority| {

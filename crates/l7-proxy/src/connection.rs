@@ -35,7 +35,7 @@ use tokio::time::sleep;
 use self::plugins::serve_with_plugins;
 use crate::connect::UpstreamConnection;
 use crate::destination::Destination;
-use crate::downstream::{Downstream, DownstreamConnection, Transport};
+use crate::downstream::{Downstream, DownstreamConnection, DownstreamPeer, Transport};
 use crate::failure::Failure;
 use crate::policy::EffectivePolicies;
 use crate::proxy::Proxy;
@@ -102,7 +102,7 @@ fn serve_protocol<T: Transport>(
     incoming: T,
 ) -> impl Future<Output = ()> {
     async move {
-        let protocol = protocol(&downstream);
+        let protocol = protocol(&downstream.destination, &downstream.peer);
         if matches!(protocol, Protocol::Tcp | Protocol::Tls) {
             return Box::pin(tcp::serve(&downstream, incoming)).await;
         }
@@ -119,18 +119,17 @@ fn serve_protocol<T: Transport>(
 }
 
 /// The protocol implied by the routes that apply to this client, or else the port's declared one.
-fn protocol(downstream: &DownstreamConnection) -> Protocol {
-    if let Some(client) = downstream.outside() {
+pub(crate) fn protocol(destination: &Destination, peer: &DownstreamPeer) -> Protocol {
+    if let Destination::Listener(client) = destination {
         return match client.listener.is_http() {
             true => Protocol::Http1,
             false => Protocol::Tcp,
         };
     }
-    let destination = &downstream.destination;
     let Some(port) = destination.port() else {
         return Protocol::Detect;
     };
-    let client_namespace = downstream.peer.namespace();
+    let client_namespace = peer.namespace();
     match port.table(client_namespace) {
         Some(Table::Tcp(_) | Table::Tls(_)) => Protocol::Tcp,
         // HTTP routes imply HTTP, regardless of the port's declared protocol.
@@ -316,7 +315,7 @@ async fn sniff_after_failure(
 }
 
 /// The key of a destination in the protocol cache.
-fn cache_key(destination: &Destination) -> String {
+pub(crate) fn cache_key(destination: &Destination) -> String {
     match destination {
         Destination::Service { service, port, .. } | Destination::Routed { service, port, .. } => {
             format!("{}:{port}", service.key())

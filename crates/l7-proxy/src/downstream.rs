@@ -25,9 +25,10 @@ use crate::policy::tracker::TrackedConnection;
 use crate::proxy::Proxy;
 use crate::request_history::ServiceHistory;
 use crate::state::own_workload;
-use crate::telemetry::ConnectionInfo;
+use crate::telemetry::{ConnectionInfo, Rejected};
 
 /// A client connection, as a listener describes it.
+#[derive(Clone)]
 pub struct Downstream {
     pub peer: DownstreamPeer,
     /// The SNI, if the listener terminated TLS that had one.
@@ -37,7 +38,7 @@ pub struct Downstream {
 }
 
 /// The client of a connection.
-#[derive(Debug)]
+#[derive(Debug, Clone)]
 pub struct DownstreamPeer {
     /// The worker that serves the connection.
     pub worker: WorkerId,
@@ -55,7 +56,7 @@ pub struct DownstreamPeer {
 }
 
 /// Unverified metadata from the previous hop, which upstream tunnels pass on.
-#[derive(Debug, Default)]
+#[derive(Debug, Clone, Default)]
 pub struct PropagatedMetadata {
     pub baggage: Option<Baggage>,
     /// The address of the original client, if the peer is a proxy.
@@ -228,9 +229,21 @@ impl DownstreamConnection {
         self.retired.notify_one();
     }
 
-    /// Records that the connection, or a mirrored request, failed before it reached an endpoint.
+    /// Records that the connection failed before it reached an endpoint.
     pub(crate) fn record_rejection(&self, failure: &Failure) {
-        self.proxy.recorder.record_rejection(&self.info, failure);
+        let rejected = Rejected {
+            conn: &self.info,
+            source: &self.peer.source,
+            service: self
+                .destination
+                .service()
+                .map(|service| service.as_ref().into()),
+            port: self.destination.port_number(),
+            protocol: self.tracked.attrs().protocol,
+        };
+        self.proxy
+            .recorder
+            .record_rejected_connection(rejected, failure);
     }
 
     pub(crate) fn is_closing(&self) -> bool {

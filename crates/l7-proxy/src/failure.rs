@@ -295,6 +295,20 @@ impl Flag {
         }
     }
 
+    /// Whether a request with it is added to the recent failures. Requests for unknown pages would displace all others, and plugins
+    /// add their own.
+    pub(crate) fn is_listed(self) -> bool {
+        !matches!(
+            self,
+            Self::None
+                | Self::NoRoute
+                | Self::FaultInjected
+                | Self::DownstreamConnectionTermination
+                | Self::NoFilterConfig
+                | Self::PluginError
+        )
+    }
+
     /// Whether access was denied. Denials are always written to the access log.
     pub(crate) fn is_denial(self) -> bool {
         matches!(

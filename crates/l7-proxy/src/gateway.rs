@@ -58,7 +58,7 @@ pub async fn serve<T: Transport>(proxy: Arc<Proxy>, client: Client, incoming: T)
 
 impl Client {
     /// Waits for the gateway's own configuration. A failure has been recorded.
-    pub(crate) async fn admit(self, proxy: &Proxy) -> Result<Downstream, Failure> {
+    pub async fn admit(self, proxy: &Proxy) -> Result<Downstream, Failure> {
         let local = &proxy.local;
         let own_labels = |xds: &XdsState| {
             xds.settings

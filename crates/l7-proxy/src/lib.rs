@@ -23,6 +23,7 @@
 //! | [`telemetry`], [`labels`], [`otlp`] | access logs, metrics, traces and their export |
 //! | [`failure`] | why a connection or request failed |
 //! | [`request_history`] | recent requests, for policy dry runs |
+//! | [`explain`], `simulation` | runs a hypothetical call through the same code, and collects its decisions |
 //! | [`quota`] | limits that namespaces share |
 //! | [`proxy`], [`state`], [`local`] | what all connections share: pools, xDS state, own identity and limits |
 
@@ -35,6 +36,7 @@ pub mod dial_guard;
 mod dialer;
 pub mod downstream;
 pub mod endpoints;
+pub mod explain;
 mod failover;
 pub mod failure;
 pub mod gateway;
@@ -50,6 +52,7 @@ pub mod quota;
 mod request;
 pub mod request_history;
 pub mod revoked;
+mod simulation;
 pub mod state;
 mod tcp;
 pub mod telemetry;

@@ -185,6 +185,24 @@ impl EffectivePolicies {
             .chain(per_service)
     }
 
+    pub(crate) fn names(&self) -> impl Iterator<Item = String> {
+        self.policies().map(|policy| policy.name().to_owned())
+    }
+
+    /// A denial with its rule or, if none has matched, with the ALLOW policies that could have.
+    pub(crate) fn denial_reason(&self, verdict: &rbac::Verdict<'_>) -> String {
+        const MAX_LISTED: usize = 8;
+
+        if verdict.rule().is_some() {
+            return verdict.to_string();
+        }
+        let allowing = self
+            .policies()
+            .filter(|policy| policy.action() == rbac::Action::Allow && !policy.is_dry_run());
+        let names = Vec::from_iter(allowing.map(Policy::name).take(MAX_LISTED));
+        format!("{verdict} ({})", names.join(", "))
+    }
+
     /// The service's plugins, which include the waypoint's, or else the waypoint's.
     pub(crate) fn plugins(&self) -> &PluginList {
         match (&self.service, self.is_served) {
@@ -332,7 +350,7 @@ impl EffectivePolicies {
         }
         let decision = self.decide(&access);
         match decision.verdict.is_denied() {
-            true => Err(decision.verdict.to_string().into()),
+            true => Err(self.denial_reason(&decision.verdict).into()),
             false => Ok(decision),
         }
     }

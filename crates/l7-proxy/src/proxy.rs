@@ -28,6 +28,7 @@ use crate::policy::{ConnectionAttrs, ConnectionVerdict, EffectivePolicies};
 use crate::proxy::protocol_cache::ProtocolCache;
 use crate::quota::Quota;
 use crate::request_history::RequestHistory;
+use crate::simulation::Simulation;
 use crate::state::{SharedState, own_workload};
 use crate::telemetry::Recorder;
 use crate::upstream::pool::{HttpPool, Lease};
@@ -51,7 +52,7 @@ pub struct Proxy {
     pub recorder: Arc<Recorder>,
     pub endpoints: Arc<Endpoints>,
     pub connections: Arc<ConnectionTracker>,
-    pub workers: Workers,
+    pub workers: Arc<Workers>,
     pub hbone: hbone::Config,
     pub limits: Limits,
     /// How long an HTTP/1 client may send one more request once the waypoint drains.
@@ -74,6 +75,8 @@ pub struct Proxy {
     pub(crate) body_quota: Quota,
     /// The memory of encoders, by the namespace of their route.
     pub(crate) compression_quota: Quota,
+    /// Set in a copy that explains a call.
+    pub(crate) simulation: Option<Simulation>,
     per_worker: Box<[WorkerPools]>,
 }
 
@@ -91,7 +94,7 @@ pub struct ProxyParts {
     pub state: Arc<SharedState>,
     pub certificates: Certificates,
     pub recorder: Arc<Recorder>,
-    pub workers: Workers,
+    pub workers: Arc<Workers>,
     pub hbone: hbone::Config,
     pub limits: Limits,
     pub drain_idle_timeout: Duration,
@@ -139,6 +142,29 @@ impl Proxy {
             rate_limits: BucketStore::default(),
             history: RequestHistory::default(),
             plugins: Plugins::default(),
+            simulation: None,
+        }
+    }
+
+    /// A copy with the same configuration, and with its own counters, limits and endpoint state. It connects to nothing.
+    pub(crate) fn simulating(&self, simulation: Simulation) -> Self {
+        let parts = ProxyParts {
+            local: self.local.clone(),
+            node_id: String::new(),
+            state: Arc::clone(&self.state),
+            certificates: self.certificates.clone(),
+            recorder: self.recorder.detached(self.workers.count()),
+            workers: Arc::clone(&self.workers),
+            hbone: self.hbone.clone(),
+            limits: self.limits,
+            drain_idle_timeout: self.drain_idle_timeout,
+            upgrades: self.upgrades.clone(),
+            dial_guard: self.dial_guard.clone(),
+            draining: self.draining.clone(),
+        };
+        Self {
+            simulation: Some(simulation),
+            ..Self::new(parts)
         }
     }
 

@@ -31,6 +31,7 @@ mod recheck;
 mod reply;
 pub(crate) mod response_body;
 mod routing;
+mod simulate;
 mod target;
 mod upgrade;
 mod uri;
@@ -59,10 +60,11 @@ use self::gateway_policy::RequestPolicies;
 use self::outgoing::REQUEST_ID;
 use self::reauthorize::RewrittenRequest;
 pub(crate) use self::reply::LocalReply;
+pub(crate) use self::simulate::simulate;
 use self::target::{CurrentPort, UpstreamTarget};
 use self::upgrade::UpgradeRequest;
 use self::uri::{NormalizedUri, normalize_uri};
-use crate::body::{AnyBody, RequestBody};
+use crate::body::{AnyBody, RequestBody, Source};
 use crate::downstream::{DownstreamConnection, DownstreamPeer};
 use crate::policy::request_rules::Credentials;
 use crate::policy::{ConnectionAttrs, EffectivePolicies};
@@ -81,7 +83,7 @@ pub(crate) fn respond(
     request: Request<Incoming>,
     framing: FramingResult,
 ) -> impl Future<Output = Response<ResponseBody>> {
-    let request = Box::new(request.into_parts());
+    let request = Box::new(request.map(Source::Left).into_parts());
     async move {
         let mut ctx = RequestContext::new(&downstream, &request.0);
         let result = Box::pin(ctx.run(request, framing)).await;
@@ -242,7 +244,7 @@ impl<'c> RequestContext<'c> {
     /// Runs the phases in order. Each can end the request with a local reply.
     async fn run(
         &mut self,
-        request: Box<(Parts, Incoming)>,
+        request: Box<(Parts, Source)>,
         framing: FramingResult,
     ) -> Result<Forwarded, LocalReply> {
         framing?;
@@ -308,6 +310,9 @@ impl<'c> RequestContext<'c> {
             hash_key,
         };
         let mut request = forwarder.prepare(*{ request });
+        if let Some(simulation) = &self.downstream.proxy.simulation {
+            return Err(Box::pin(simulate::forward(&forwarder, &request.head, simulation)).await);
+        }
         let record = &mut self.record;
         #[cfg(not(feature = "wasm"))]
         let forwarding = forwarder.run(&mut request, record);
@@ -330,7 +335,7 @@ impl<'c> RequestContext<'c> {
     fn validate(
         &mut self,
         policies: &EffectivePolicies,
-        (mut head, body): (Parts, Incoming),
+        (mut head, body): (Parts, Source),
     ) -> Result<Box<ClientRequest>, LocalReply> {
         if self.downstream.proxy.recorder.taps().has_subscribers() {
             self.capture_for_taps(policies, &head.headers);
@@ -371,7 +376,7 @@ impl<'c> RequestContext<'c> {
         if policies.settings.appends_peer_first {
             self.append_peer(&mut head.headers);
         }
-        let mut body = RequestBody::new(body, Arc::clone(self.record.received()));
+        let mut body = RequestBody::from_source(body, Arc::clone(self.record.received()));
         if is_outside {
             body.mark_from_outside();
         }
@@ -447,6 +452,11 @@ impl<'c> RequestContext<'c> {
             &attrs,
             self.filters.route_seed,
         );
+        if let Some(simulation) = &self.downstream.proxy.simulation {
+            simulate::route(simulation, |seed| {
+                routing::decide(self.downstream, port, matched, &attrs, Some(seed))
+            });
+        }
         if let Some(progress) = &mut self.record.progress {
             progress.route = routing::describe(self.downstream, action.as_ref(), attrs.authority);
         }
@@ -471,7 +481,12 @@ impl<'c> RequestContext<'c> {
         let Some(delay) = rule.and_then(|rule| rule.delay(&mut rand::rng())) else {
             return self.record.started_at();
         };
-        Box::pin(tokio::time::sleep(delay)).await;
+        match &self.downstream.proxy.simulation {
+            Some(simulation) => {
+                simulation.note(format_args!("the route injects a delay of {delay:?}"))
+            }
+            None => Box::pin(tokio::time::sleep(delay)).await,
+        }
         Instant::now()
     }
 
@@ -520,7 +535,9 @@ impl<'c> RequestContext<'c> {
         let client_version = head.version;
         let head = self.outgoing_head(head, &uri, forward.filter(|_| rewritten.is_none()))?;
         let is_empty = body.is_end_stream();
-        if let Some(forward) = forward {
+        if let Some(forward) = forward
+            && self.downstream.proxy.simulation.is_none()
+        {
             self.mirror((forward, rewritten), &head, &mut body, client_version);
         }
         Ok(Box::new(UpstreamRequest {

@@ -6,7 +6,9 @@
 //! reset on failure.
 
 pub(crate) mod accepted;
+mod routing;
 mod scanned;
+mod simulate;
 mod tls_relay;
 
 use std::sync::Arc;
@@ -17,25 +19,24 @@ use hbone::{PeekedBytes, RelayEnd, RelayOutcome, Side, StopToken};
 use l7_rules::attributes::Progress;
 use l7_rules::detect::sni;
 use l7_rules::detect::sni::{ClientHelloInfo, SniParser};
-use l7_rules::route::{self, Protocol, RouteError, Table};
+use l7_rules::route::{Protocol, Table};
 use l7_rules::settings::TrafficKind;
-use mesh::Service;
 use proxy_core::telemetry::NearSide;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
 use tokio::time::timeout;
 
+pub(crate) use self::routing::backend_service;
+pub(crate) use self::simulate::{authorize as simulate_authorization, simulate};
 use crate::connect;
 use crate::connect::UpstreamConnection;
-use crate::destination::{Destination, ListenerClient};
 use crate::downstream::{DownstreamConnection, Transport};
 use crate::endpoints::client_target;
 use crate::failure::Failure;
 use crate::labels::MetricLabels;
-use crate::policy::cross_namespace::{CrossNamespaceBackend, CrossNamespaceTcpRoute};
+use crate::policy::cross_namespace::CrossNamespaceTcpRoute;
 use crate::policy::inbound::{self, InboundCaller};
 use crate::policy::{EffectivePolicies, listener_denial, network};
-use crate::state::XdsState;
 use crate::telemetry::{DecisionLog, TcpRecord, TcpRecordParams};
 use crate::upstream::UpstreamStream;
 
@@ -294,57 +295,19 @@ async fn connect_by_route(
     downstream: &DownstreamConnection,
     server_name: Option<&str>,
 ) -> Result<UpstreamConnection, Failure> {
-    let (proxy, peer, original) = (&downstream.proxy, &downstream.peer, &downstream.destination);
-    if let Some(client) = downstream.outside() {
-        // Unlike a request, a connection cannot count its passes, so a loop would never end.
-        if proxy.is_replica(peer.addr.ip()) {
-            return Err(Failure::no_route(
-                "a route has led back to a TCP or TLS listener of this gateway",
-            ));
-        }
-        let destination = listener_backend(&proxy.state.read(), client)?;
-        let requested = peer.requested(client.server_name.as_deref());
-        return connect::connect(proxy, peer, &destination, requested).await;
-    }
-    let requested = peer.requested(server_name);
-    let table = original
-        .port()
-        .and_then(|port| port.table(peer.namespace()));
-    let (selected, namespace) = match table {
-        Some(Table::Tcp(table)) => (table.select(&mut rand::rng()), Some(table.namespace())),
-        Some(Table::Tls(table)) => (
-            table.select(server_name, &mut rand::rng()),
-            table.namespace(server_name),
-        ),
-        Some(Table::Http(_)) | None => {
-            return connect::connect(proxy, peer, original, requested).await;
-        }
-    };
-    let to = selected.map_err(Failure::no_route)?;
-    let is_cross_namespace = namespace
-        .is_none_or(|namespace| downstream.is_cross_namespace(namespace, std::iter::once(to)));
-    let attrs = downstream.tracked.attrs();
-    let destination = {
-        let xds = proxy.state.read();
-        let service = backend_service(&xds, to)?;
-        let mut caller = None;
-        if is_cross_namespace {
-            downstream.check_ingress(to).map_err(Failure::Denied)?;
-            let backend =
-                CrossNamespaceBackend::lookup(&xds, attrs, to).map_err(Failure::Denied)?;
-            backend.check_connection().map_err(Failure::Denied)?;
-            caller = backend.caller;
-        }
-        Destination::Routed {
-            service,
-            port: to.port,
-            policy: Arc::clone(&to.policy),
-            caller,
-            consumer: namespace.and_then(|namespace| downstream.consumer(namespace, to)),
-        }
-    };
-    let upstream = connect::connect(proxy, peer, &destination, requested).await?;
-    if is_cross_namespace {
+    let DownstreamConnection { proxy, peer, .. } = downstream;
+    let routed = routing::route(downstream, server_name, &mut rand::rng())?;
+    let destination = &routed.destination;
+    let upstream = connect::connect(
+        proxy,
+        peer,
+        destination,
+        routing::requested(downstream, server_name),
+    )
+    .await?;
+
+    if let Some(to) = routed.cross_namespace {
+        let attrs = downstream.tracked.attrs();
         let routed = attrs.routed.get_or_init(|| {
             Box::new(CrossNamespaceTcpRoute {
                 may_be_http: to.protocol == Protocol::Detect
@@ -361,34 +324,6 @@ async fn connect_by_route(
             .map_err(Failure::Denied)?;
     }
     Ok(upstream)
-}
-
-/// The backend of the route for a connection to a gateway's TLS or TCP listener.
-fn listener_backend(xds: &XdsState, client: &ListenerClient) -> Result<Destination, Failure> {
-    let listeners = xds.listeners.as_ref().ok_or(RouteError::NoRoute);
-    let selected = listeners.and_then(|listeners| {
-        xds.routes
-            .select(listeners, client.handshake(), &mut rand::rng())
-    });
-    let name = &client.listener.name;
-    let to =
-        selected.map_err(|reason| Failure::no_route(format_args!("listener {name}: {reason}")))?;
-    Ok(Destination::Routed {
-        service: backend_service(xds, to)?,
-        port: to.port,
-        policy: Arc::clone(&to.policy),
-        caller: None,
-        consumer: None,
-    })
-}
-
-pub(crate) fn backend_service(
-    xds: &XdsState,
-    to: &route::Destination,
-) -> Result<Arc<Service>, Failure> {
-    let (namespace, hostname) = (&to.namespace, &to.hostname);
-    let service = xds.mesh.service(namespace, hostname).cloned();
-    service.ok_or_else(|| Failure::no_route(format_args!("unknown service {namespace}/{hostname}")))
 }
 
 /// What is known about the protocol of a connection that is relayed.

@@ -3,6 +3,7 @@
 //! `istio_tcp_*` metrics and the list of recent failures.
 
 mod access_log;
+mod connection_tap;
 mod decisions;
 mod failure_entry;
 pub(crate) mod records;
@@ -25,7 +26,9 @@ use metrics::Counter;
 use ops::metrics::{HandleCache, Metrics};
 use ops::workers::WorkerId;
 use proxy_core::log_throttle::{LogThrottle, ThrottleDecision};
-use proxy_core::telemetry::{NearSide, RecentFailures, TcpCounters};
+use proxy_core::telemetry::{
+    NearSide, RecentFailures, ServiceName, TcpCounters, WorkloadLabels, caller_name,
+};
 use spiffe::SpiffeId;
 use tracing::Level;
 
@@ -34,7 +37,7 @@ use self::decisions::DecisionMetrics;
 pub use self::failure_entry::FailureEntry;
 pub use self::tap::{RequestFilter, RequestTaps, TapParams};
 use crate::failure::{Failure, Flag, PluginFault};
-use crate::labels::{MetricLabels, Reporter};
+use crate::labels::{ConnectionSecurity, MetricLabels, Reporter};
 pub use crate::telemetry::access_log::TcpTelemetry;
 use crate::telemetry::records::Exporters;
 use crate::telemetry::request_record::RequestMetrics;
@@ -151,6 +154,15 @@ impl ConnectionInfo {
     }
 }
 
+/// A connection that has not reached an endpoint.
+pub struct Rejected<'a> {
+    pub conn: &'a ConnectionInfo,
+    pub source: &'a WorkloadLabels,
+    pub service: Option<ServiceName>,
+    pub port: u16,
+    pub protocol: network_policy::Protocol,
+}
+
 /// Identifies one set of TCP counters.
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct TcpMetricKey {
@@ -235,6 +247,15 @@ impl Recorder {
         Self::with_reporter(Reporter::EastWest, metrics, workers)
     }
 
+    /// A recorder of the same kind, which nothing reads.
+    pub(crate) fn detached(&self, workers: usize) -> Arc<Self> {
+        Self::with_reporter(
+            self.reporter,
+            Metrics::new(ops::metrics::Limits::default()),
+            workers,
+        )
+    }
+
     fn with_reporter(reporter: Reporter, metrics: Metrics, workers: usize) -> Arc<Self> {
         TcpCounters::describe(&metrics);
         proxy_core::failover::describe(&metrics);
@@ -305,7 +326,7 @@ impl Recorder {
         };
         let counters = self.counters(worker, &key);
         counters.opened.increment(1);
-        TcpRecord {
+        let record = TcpRecord {
             recorder: Arc::clone(self),
             conn: params.conn,
             upstream: params.upstream,
@@ -316,7 +337,9 @@ impl Recorder {
             decision: DecisionLog::default(),
             opened_at: Instant::now(),
             closed: false,
-        }
+        };
+        connection_tap::opened(&record);
+        record
     }
 
     /// Counts an authorization decision and returns its access log fields.
@@ -346,23 +369,15 @@ impl Recorder {
             .increment(1);
     }
 
-    /// Counts a request with an invalid JWT and adds it to the recent failures.
-    pub(crate) fn record_jwt_error(&self, conn: &ConnectionInfo, error: JwtError) {
+    pub(crate) fn count_jwt_error(&self, error: JwtError) {
         let labels = [("reason", &*error.to_string())];
         self.metrics.counter(JWT_REJECTIONS.0, &labels).increment(1);
-        self.push_recent_failure(conn, &Failure::Jwt(error));
     }
 
-    /// Counts a rate-limited request and adds it to the recent failures.
-    pub(crate) fn record_rate_limited(
-        &self,
-        conn: &ConnectionInfo,
-        failure: &Failure,
-        route: &str,
-    ) {
-        let counter = self.metrics.counter(RATE_LIMITED.0, &[("route", route)]);
-        counter.increment(1);
-        self.push_recent_failure(conn, failure);
+    pub(crate) fn count_rate_limited(&self, route: &str) {
+        self.metrics
+            .counter(RATE_LIMITED.0, &[("route", route)])
+            .increment(1);
     }
 
     pub(crate) fn count_plugin_failure(&self, plugin: &str, fault: PluginFault, action: OnFailure) {
@@ -401,17 +416,75 @@ impl Recorder {
             .increment(1);
     }
 
-    /// Adds a denied request or a failed connection to the recent failures. Its own record writes the access log and metrics.
+    /// Adds a plugin's failure to the recent ones. The request's own record writes the access log and metrics.
     pub(crate) fn push_recent_failure(&self, conn: &ConnectionInfo, failure: &Failure) {
-        let (identity, authority) = (conn.principal(), &*conn.authority);
-        let entry = failure_entry::new(conn.source, identity, Some(authority), failure);
-        self.recent_failures.push(entry);
+        self.recent_failures.push(failure_entry::new(
+            conn,
+            failure.flag(),
+            failure.to_string(),
+        ));
+    }
+
+    fn failure_entry(
+        &self,
+        conn: &ConnectionInfo,
+        labels: &MetricLabels,
+        flag: Flag,
+        reason: String,
+    ) -> FailureEntry {
+        let mut entry = failure_entry::new(conn, flag, reason);
+        // An ingress gateway is the source in its own labels.
+        if self.reporter != Reporter::Gateway {
+            entry.details.caller = caller_name(&labels.source);
+        }
+        entry.details.service = labels.service_host().map(str::to_owned);
+        entry
+    }
+
+    /// Like [`Self::record_rejection`], for a known client. A denial also counts in the TCP metrics, as it does at a ztunnel.
+    pub fn record_rejected_connection(&self, rejected: Rejected<'_>, failure: &Failure) {
+        let flag = failure.flag();
+        let key = TcpMetricKey {
+            labels: MetricLabels {
+                source: rejected.source.clone(),
+                destination: WorkloadLabels::default(),
+                service: rejected.service,
+                security: ConnectionSecurity::MutualTls,
+            },
+            protocol: rejected.protocol,
+            overrides: None,
+        };
+        if flag == Flag::Denied {
+            key.counter(self, "istio_tcp_connections_opened_total", Flag::None)
+                .increment(1);
+            key.counter(self, "istio_tcp_connections_closed_total", flag)
+                .increment(1);
+        }
+        connection_tap::rejected(self, rejected.conn, &key.labels, failure);
+
+        let mut entry = self.failure_entry(rejected.conn, &key.labels, flag, failure.to_string());
+        entry.details.port = Some(rejected.port);
+        entry.details.protocol = key.other_protocol().map(str::to_owned);
+        self.log_rejection(rejected.conn, Some(&key.labels), failure);
+        self.count_rejection(entry);
     }
 
     /// Records a connection that failed before it reached an endpoint.
     pub fn record_rejection(&self, conn: &ConnectionInfo, failure: &Failure) {
-        let (identity, authority) = (conn.principal(), &*conn.authority);
-        self.count_rejection(conn.source, identity, Some(authority), failure);
+        self.count_rejection(failure_entry::new(
+            conn,
+            failure.flag(),
+            failure.to_string(),
+        ));
+        self.log_rejection(conn, None, failure);
+    }
+
+    fn log_rejection(
+        &self,
+        conn: &ConnectionInfo,
+        labels: Option<&MetricLabels>,
+        failure: &Failure,
+    ) {
         let Some(suppressed) = self.throttle_rejection_log() else {
             return;
         };
@@ -421,8 +494,10 @@ impl Recorder {
             Level::WARN,
             {
                 src.addr = %conn.source,
-                src.identity = identity,
-                dst.hbone_addr = authority,
+                src.identity = conn.principal(),
+                src.workload = labels.map(|labels| &*labels.source.workload),
+                dst.hbone_addr = &*conn.authority,
+                dst.service = labels.and_then(MetricLabels::service_host),
                 direction = self.reporter.direction(),
                 response_flags = failure.flag().as_str(),
                 error = %failure,
@@ -434,7 +509,11 @@ impl Recorder {
 
     /// Records a tunnel that failed as a whole, for example in the handshake.
     pub fn record_tunnel_failure(&self, source: SocketAddr, failure: &Failure) {
-        self.count_rejection(source, None, None, failure);
+        self.count_rejection(failure_entry::anonymous(
+            source,
+            failure.flag(),
+            failure.to_string(),
+        ));
         let Some(suppressed) = self.throttle_rejection_log() else {
             return;
         };
@@ -482,18 +561,13 @@ impl Recorder {
             .increment(1);
     }
 
-    fn count_rejection(
-        &self,
-        source: SocketAddr,
-        identity: Option<&str>,
-        destination: Option<&str>,
-        failure: &Failure,
-    ) {
-        let flag = failure.flag().as_str();
+    fn count_rejection(&self, entry: FailureEntry) {
         self.metrics
-            .counter("culvert_connections_refused_total", &[("flag", flag)])
+            .counter(
+                "culvert_connections_refused_total",
+                &[("flag", &entry.flag)],
+            )
             .increment(1);
-        let entry = failure_entry::new(source, identity, destination, failure);
         self.recent_failures.push(entry);
     }
 
@@ -524,8 +598,15 @@ impl TcpRecord {
         self.key.counter(&self.recorder, closed, flag).increment(1);
         let failure = result.as_ref().err();
         if let Some(failure) = failure.filter(|_| flag != Flag::None) {
-            self.recorder.push_recent_failure(&self.conn, failure);
+            let entry = self.recorder.failure_entry(
+                &self.conn,
+                &self.key.labels,
+                flag,
+                failure.to_string(),
+            );
+            self.recorder.recent_failures.push(entry);
         }
+        connection_tap::closed(self, failure);
         self.report(flag, failure);
     }
 }

@@ -16,6 +16,7 @@ use l7_rules::route::{self, RouteError};
 use mesh::balance::server_identities;
 use mesh::udp::UdpEndpoint;
 use mesh::{NoEndpoint, Service, Workload};
+use proxy_core::explain::{ENDPOINT_SAMPLES, are_replicas};
 use proxy_core::telemetry::{NearSide, WorkloadLabels};
 use proxy_core::udp::{Activity, DropReason, count_dropped};
 use tokio::net::UdpSocket;
@@ -23,12 +24,14 @@ use tokio_util::sync::CancellationToken;
 
 use crate::dialer::{DirectDialer, tunnel_key};
 use crate::downstream::DownstreamConnection;
+use crate::endpoints::{ResolvedEndpoint, UpstreamTransport};
 use crate::failure::Failure;
 use crate::gateway::Client;
 use crate::labels::{ConnectionSecurity, MetricLabels};
 use crate::proxy::Proxy;
+use crate::simulation::{Simulation, call_to};
 use crate::state::{XdsState, own_workload};
-use crate::tcp::{authorize, backend_service};
+use crate::tcp::{authorize, backend_service, simulate_authorization};
 use crate::telemetry::{TcpRecord, TcpRecordParams};
 
 /// What a listener shares with a flow's task.
@@ -118,6 +121,60 @@ pub async fn serve(
             .await;
     }
     count_dropped(DropReason::NoFlow, flow.queue.take().payloads().count());
+}
+
+/// The decisions on a hypothetical flow.
+pub(crate) fn simulate(
+    downstream: &DownstreamConnection,
+    simulation: &Simulation,
+) -> Result<(), Failure> {
+    let DownstreamConnection { proxy, peer, .. } = downstream;
+    let client = downstream
+        .outside()
+        .ok_or_else(|| Failure::no_route("a waypoint takes no UDP"))?;
+    simulate_authorization(downstream, simulation)?;
+
+    let mut servers: Vec<Arc<Workload>> = Vec::new();
+    for port in 0..ENDPOINT_SAMPLES as u16 {
+        let upstream = Upstream::route(
+            &proxy.state.read(),
+            proxy,
+            &client.listener,
+            SocketAddr::new(peer.addr.ip(), port),
+        )?;
+        let Upstream {
+            workload, address, ..
+        } = upstream;
+        if servers.iter().any(|known| are_replicas(known, &workload)) {
+            continue;
+        }
+        servers.push(Arc::clone(&workload));
+
+        let mut transport = UpstreamTransport::Plain;
+        if upstream.is_tunnelled {
+            let expected = server_identities(&workload, Some(&upstream.service));
+            transport = UpstreamTransport::Tunnel {
+                expected,
+                caller: None,
+                caller_address: None,
+                enforced: None,
+            };
+        }
+        let endpoint = ResolvedEndpoint {
+            workload,
+            port: address.port(),
+            address,
+            transport,
+            tls: None,
+            proxy_header: None,
+        };
+        simulation.trace().endpoints.push(Ok(call_to(
+            &proxy.local,
+            &endpoint,
+            simulation.payload.clone(),
+        )));
+    }
+    Ok(())
 }
 
 /// Where a flow goes.

@@ -8,9 +8,11 @@ use std::collections::BTreeMap;
 use kinds::{Diagnostic, Document, Event, Kind, Object, ObjectKey, Severity};
 
 pub use self::simulate::set_default_namespace;
+use crate::finding::{self, Code, Finding};
 use crate::index::{Index, Startup};
 use crate::input::istio::mesh_config;
 use crate::input::istio::mesh_config::MeshConfig;
+use crate::input::lints;
 use crate::installation::Installation;
 use crate::mesh::{Mesh, VipRanges};
 use crate::object::NamespacedName;
@@ -28,6 +30,7 @@ pub struct Analysis<'d> {
 #[derive(Debug)]
 pub struct ManifestFinding<'d> {
     pub manifest: &'d Document,
+    pub code: Code,
     /// Empty for the whole object.
     pub field: String,
     pub reason: String,
@@ -35,41 +38,125 @@ pub struct ManifestFinding<'d> {
 
 /// What `/debug/problems` would list once the manifests are applied to an empty cluster and their workloads run.
 pub fn findings(manifests: &[Document], installation: Installation) -> Vec<ManifestFinding<'_>> {
-    let mut findings = Vec::new();
-    let (mut objects, mut origins) = (Vec::new(), BTreeMap::new());
-    for deployed in manifests.iter().flat_map(simulate::deploy) {
-        let (object, problems) = parse(&deployed.object);
-        if let Some(prefix) = deployed.prefix {
-            findings.extend(problems.into_iter().map(|problem| {
-                ManifestFinding {
-                    manifest: deployed.origin,
-                    field: problem
-                        .field
-                        .map(|field| format!("{prefix}{field}"))
-                        .unwrap_or_default(),
-                    reason: problem.reason,
-                }
-            }));
-            origins.extend(
-                object
-                    .as_ref()
-                    .map(|object| (object.key(), (deployed.origin, prefix))),
-            );
+    Deployed::new(manifests, installation).findings(finding::Severity::Warning)
+}
+
+/// An index of manifests whose workloads run.
+#[derive(Debug)]
+pub struct Deployed<'d> {
+    index: Index,
+    /// The manifest of each object, and the prefix of its fields there.
+    origins: BTreeMap<ObjectKey, (&'d Document, &'static str)>,
+    /// What is found before an object reaches the index.
+    early: Vec<ManifestFinding<'d>>,
+}
+
+impl<'d> Deployed<'d> {
+    pub fn new(manifests: &'d [Document], installation: Installation) -> Self {
+        let mut objects = Vec::new();
+        let mut origins = BTreeMap::new();
+        let mut early = Vec::new();
+        for deployed in manifests.iter().flat_map(simulate::deploy) {
+            let manifest = deployed.origin;
+            let (object, problems) = parse(&deployed.object);
+            if let Some(prefix) = deployed.prefix {
+                early.extend(problems.into_iter().map(|problem| {
+                    ManifestFinding {
+                        manifest,
+                        code: Code::InvalidField,
+                        field: problem
+                            .field
+                            .map(|field| format!("{prefix}{field}"))
+                            .unwrap_or_default(),
+                        reason: problem.reason,
+                    }
+                }));
+                let misplaced = lints::outside_template(&manifest.value, &deployed.object.value);
+                early.extend(
+                    misplaced
+                        .into_iter()
+                        .map(|finding| ManifestFinding::new(manifest, "", finding)),
+                );
+                origins.extend(
+                    object
+                        .as_ref()
+                        .map(|object| (object.key(), (manifest, prefix))),
+                );
+            }
+            objects.extend(object);
         }
-        objects.extend(object);
-    }
-    let mut index = empty_index(manifests, installation);
-    index.apply(objects.into_iter().map(Event::Applied));
-    for (object, problems) in index.findings() {
-        if let Some((manifest, prefix)) = origins.get(&object) {
-            findings.extend(problems.into_iter().map(|problem| ManifestFinding {
-                manifest,
-                field: format!("{prefix}{}", problem.field),
-                reason: problem.reason,
-            }));
+
+        let mut index = empty_index(manifests, installation);
+        index.apply(objects.into_iter().map(Event::Applied));
+        Self {
+            index,
+            origins,
+            early,
         }
     }
-    findings
+
+    /// The Secrets and ConfigMaps that the manifests refer to and lack.
+    pub fn missing_references(&self) -> Vec<ObjectKey> {
+        let secrets = self
+            .index
+            .referenced_secrets()
+            .into_iter()
+            .map(|name| name.key(Kind::Secret));
+        let bundles = self
+            .index
+            .referenced_bundles()
+            .into_iter()
+            .map(|name| name.key(Kind::ConfigMap));
+        secrets
+            .chain(bundles)
+            .filter(|key| !self.origins.contains_key(key))
+            .collect()
+    }
+
+    pub fn findings(self, lowest: finding::Severity) -> Vec<ManifestFinding<'d>> {
+        let mut findings = self.early;
+        for (object, found) in self.index.findings_from(lowest) {
+            if let Some((manifest, prefix)) = self.origins.get(&object) {
+                findings.extend(
+                    found
+                        .into_iter()
+                        .map(|finding| ManifestFinding::new(manifest, prefix, finding)),
+                );
+            }
+        }
+        findings.retain(|finding| !finding.is_suppressed());
+        findings
+    }
+}
+
+impl<'d> ManifestFinding<'d> {
+    fn new(
+        manifest: &'d Document,
+        prefix: &str,
+        Finding {
+            code,
+            field,
+            reason,
+        }: Finding,
+    ) -> Self {
+        Self {
+            manifest,
+            code,
+            field: format!("{prefix}{field}"),
+            reason,
+        }
+    }
+
+    /// A Deployment's annotation also counts for its pods, which the index cannot know.
+    fn is_suppressed(&self) -> bool {
+        let annotations = &self.manifest.value["metadata"]["annotations"];
+        let lists = [finding::SUPPRESS, finding::ISTIO_SUPPRESS]
+            .into_iter()
+            .filter_map(|key| annotations[key].as_str());
+        lists
+            .flat_map(|list| list.split(','))
+            .any(|entry| self.code.is_named_by(entry.trim()))
+    }
 }
 
 /// Parses a manifest into its object and any parse problems.

@@ -49,12 +49,11 @@ use self::workloads::hosts::service_of_host;
 use crate::consent::Consent;
 use crate::input::istio::mesh_config::MeshConfig;
 use crate::input::istio::request_authentication::{FetchedJwks, JwksSource, JwksSources};
-use crate::input::lints;
 use crate::installation::Installation;
 use crate::mesh::Mesh;
 use crate::object::{NamespacedName, Problem};
 use crate::output::xds::{Rejections, ResourceChange, ResourceType};
-use crate::status::proxy_rejected;
+use crate::status::{ineffective, proxy_rejected};
 use crate::wellknown;
 
 pub use self::findings::{AffectedTraffic, Findings};
@@ -108,6 +107,7 @@ pub struct Index {
     engine: Engine,
     work: Work,
     statuses: Statuses,
+    checks: findings::ObjectChecks,
     discovery: Option<DiscoveryFilter>,
     /// The revisions that this control plane handles. Empty means all.
     revisions: Vec<String>,
@@ -122,6 +122,7 @@ impl Index {
             engine: Engine::default(),
             work: Work::default(),
             statuses: Statuses::default(),
+            checks: findings::ObjectChecks::default(),
             discovery: None,
             revisions: Vec::new(),
             namespace_names: Pool::default(),
@@ -313,6 +314,21 @@ impl Index {
         self.derive()
     }
 
+    /// Gives a status condition to the objects in [`Self::rule_findings`]. Returns those whose conditions have changed.
+    pub fn set_rule_findings(&mut self, findings: Findings) -> BTreeSet<ObjectKey> {
+        let statuses = findings.into_iter().map(|(object, findings)| {
+            (
+                object,
+                Status {
+                    conditions: Vec::from_iter(ineffective(&findings)),
+                    ..Status::default()
+                },
+            )
+        });
+        self.statuses.set_all(Origin::RuleCheck, statuses.collect());
+        self.statuses.take_changed()
+    }
+
     /// Replaces the resources that connected proxies reject (NACK). They are reported on their source objects.
     pub fn set_rejections(&mut self, rejections: &Rejections) -> Changes {
         let mut statuses = BTreeMap::new();
@@ -410,12 +426,10 @@ impl Index {
         let name = NamespacedName::new(namespace, key.name.as_str());
         let mut problems = self.state.apply(key.kind, &name, object, &mut self.work);
 
-        let mut lints = Vec::new();
         if let Some(object) = object {
-            lints = lints::check(object, self.state.linkerd());
             add_defects(object, &mut problems);
         }
-        self.statuses.set(key, Origin::Lint, lints.into());
+        self.checks.set(&self.state, key, object);
         self.statuses.set(key, Origin::Fields, problems.into());
     }
 

@@ -22,6 +22,7 @@
 pub mod analysis;
 pub mod consent;
 pub mod deployment;
+pub mod finding;
 pub mod index;
 pub mod input;
 pub mod installation;

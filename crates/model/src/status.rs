@@ -17,6 +17,7 @@ pub(crate) const WAYPOINT_BOUND: &str = "istio.io/WaypointBound";
 pub(crate) const WAYPOINT_MISSING: &str = "istio.io/WaypointMissing";
 pub(crate) const VISIBILITY_APPLIED: &str = "istio.io/VisibilityApplied";
 pub(crate) const ADDRESS_CONFLICT: &str = "culvert.io/AddressConflict";
+const INEFFECTIVE: &str = "culvert.io/Ineffective";
 pub(crate) const LOADED: &str = "culvert.io/Loaded";
 pub(crate) const MACHINE_HEALTHY: &str = "culvert.io/Healthy";
 pub(crate) const OVER_BUDGET: &str = "culvert.io/OverBudget";
@@ -26,7 +27,8 @@ pub(crate) const ZTUNNEL_ACCEPTED: &str = "ZtunnelAccepted";
 pub(crate) const CANARY_UNUSED: &str = ". The canary waypoint receives no traffic";
 
 /// The condition types that this controller owns. It never changes other types.
-pub(crate) const OWNED_TYPES: [&str; 13] = [
+pub(crate) const OWNED_TYPES: [&str; 14] = [
+    INEFFECTIVE,
     MACHINE_HEALTHY,
     OVER_BUDGET,
     LOADED,
@@ -147,6 +149,19 @@ pub(crate) fn address_conflict(conflicts: &[String]) -> Option<Condition> {
 /// Reports that a proxy NACKed the configuration generated from an object.
 pub(crate) fn proxy_rejected(message: String) -> Condition {
     condition(PROXY_REJECTED, Verdict::True, "Rejected", message)
+}
+
+/// Reports rules that cannot work. Its reason is the code of a most severe finding.
+pub(crate) fn ineffective(findings: &[crate::finding::Finding]) -> Option<Condition> {
+    let worst = findings
+        .iter()
+        .max_by_key(|finding| finding.code.severity())?;
+    Some(condition(
+        INEFFECTIVE,
+        Verdict::True,
+        worst.code.name(),
+        summarize(findings),
+    ))
 }
 
 /// Names the fields that were dropped from an object that is not a security resource.

@@ -25,6 +25,7 @@ mod certificate_metrics;
 pub mod config;
 mod crl;
 pub mod dry_run;
+pub mod explain;
 pub mod failover;
 pub mod fallback_dial;
 pub mod host_cache;

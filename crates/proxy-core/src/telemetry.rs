@@ -12,5 +12,5 @@ mod tcp;
 pub use self::address::DisplayAddr;
 pub use self::labels::{ServiceName, WorkloadLabels, or_unknown, standard_labels};
 pub use self::peer::{baggage, source_workload};
-pub use self::recent_failures::RecentFailures;
+pub use self::recent_failures::{RecentFailures, caller_name};
 pub use self::tcp::{NearSide, TcpCounters};

@@ -102,7 +102,7 @@ impl LabHandle {
         let directory =
             binaries::build_only(&["ambient"], &Environment::from_process(), &self.executable)?;
         let mut command = Command::new(directory.join("ambient"));
-        CommandOutput::of(command.args(arguments).arg(format!("--lab={}", self.name)))
+        CommandOutput::of(command.arg(format!("--lab={}", self.name)).args(arguments))
     }
 
     /// Runs `e2e …`, which must succeed.

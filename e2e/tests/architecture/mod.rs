@@ -29,7 +29,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ),
     (
         "redirect",
-        "cni-plugin nftables cluster kinds capture ops proto admin-api",
+        "cni-plugin nftables cluster kinds capture http-client ops proto admin-api",
     ),
     (
         "ipam",

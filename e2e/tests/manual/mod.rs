@@ -8,6 +8,7 @@
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
 
 mod cli;
+mod findings;
 mod guides;
 mod metrics;
 mod page;

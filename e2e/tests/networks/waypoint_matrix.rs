@@ -146,7 +146,42 @@ fn check_matrix(lab: &'static Lab) -> Result<()> {
                 Ok(())
             })?;
         }
+        check_explanation(lab, "shop/client", SERVICE, client_path)?;
+        check_explanation(lab, "outside", "10.77.3.51:80", ingress_path)?;
     }
+    Ok(())
+}
+
+/// `ambient explain` follows the call to the pod in the second cluster, through the same waypoint.
+fn check_explanation(
+    lab: &Lab,
+    source: &str,
+    target: &str,
+    waypoint: Option<Cluster>,
+) -> Result<()> {
+    let output = lab.ambient(&[
+        "explain",
+        source,
+        target,
+        "--remote-context",
+        &Cluster::Second.context(),
+    ])?;
+    let hops = Vec::from_iter(output.stdout.split("\nhop "));
+    let crossing = hops.iter().position(|hop| hop.contains("\n  cluster "));
+    let passed = hops.iter().position(|hop| hop.contains(" to waypoint "));
+    let passed = passed.map(|index| {
+        if Some(index) < crossing {
+            Cluster::First
+        } else {
+            Cluster::Second
+        }
+    });
+    ensure!(
+        output.code == Some(0) && crossing.is_some() && passed == waypoint,
+        "{}{}",
+        output.stdout,
+        output.stderr
+    );
     Ok(())
 }
 

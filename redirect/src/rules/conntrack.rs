@@ -12,6 +12,7 @@ use std::collections::{BTreeSet, HashSet};
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
+use capture::socket_table::parse_address;
 use netlink_bindings::utils::{finalize_nested_header, push_header, push_nested_header};
 use netlink_socket2::NetlinkSocket;
 use nftables::conntrack::{Operation, Request, Tuple, udp_flows};
@@ -143,22 +144,6 @@ fn parse(path: &'static str, text: &str) -> Result<Vec<Connection>, ConntrackErr
 /// From linux/tcp_states.h: all but TIME_WAIT (6), CLOSE (7) and LISTEN (10).
 fn is_active(state: u8) -> bool {
     matches!(state, 1..=5 | 8 | 9 | 11 | 12)
-}
-
-/// Parses `0100007F:1F90`: the address as native-endian 32-bit words, then the port.
-fn parse_address(text: &str) -> Option<SocketAddr> {
-    let (address, port) = text.split_once(':')?;
-    let words = address.as_bytes().chunks(8).map(|word| {
-        let word = std::str::from_utf8(word).ok()?;
-        Some(u32::from_str_radix(word, 16).ok()?.to_ne_bytes())
-    });
-    let octets = words.collect::<Option<Vec<_>>>()?.concat();
-    let ip = match octets.len() {
-        4 => IpAddr::from(<[u8; 4]>::try_from(octets).ok()?),
-        16 => Ipv6Addr::from(<[u8; 16]>::try_from(octets).ok()?).to_canonical(),
-        _ => return None,
-    };
-    Some(SocketAddr::new(ip, u16::from_str_radix(port, 16).ok()?))
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]

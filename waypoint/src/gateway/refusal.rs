@@ -114,6 +114,7 @@ impl Refusals {
             source,
             identity: None,
             destination: Some(local.to_string()),
+            details: Default::default(),
             flag: flag.as_str().into(),
             reason: refusal.to_string(),
         });

@@ -33,6 +33,22 @@ pub(super) struct CertificateSummary {
     not_after: i64,
 }
 
+impl CertificateSummary {
+    /// Why a client that verifies the certificate would refuse it, whatever its roots are.
+    pub(super) fn problem(&self, server_name: Option<&str>) -> Option<String> {
+        if self.not_after < x509_parser::time::ASN1Time::now().timestamp() {
+            return Some("has expired".to_owned());
+        }
+        let name = server_name.filter(|_| !self.dns_names.is_empty())?;
+        let wildcard = format!("*.{}", name.split_once('.').unwrap_or_default().1);
+        let is_covered = self
+            .dns_names
+            .iter()
+            .any(|own| own.eq_ignore_ascii_case(name) || own.eq_ignore_ascii_case(&wildcard));
+        (!is_covered).then(|| format!("is for {}, not for {name}", self.dns_names.join(", ")))
+    }
+}
+
 impl Secret {
     /// # Errors
     /// Names the field that is unusable.

@@ -12,7 +12,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
-use hbone::wire::{Authority, Baggage, MalformedRequest};
+use hbone::wire::{Authority, Baggage, ConnectRequest, MalformedRequest};
 use hbone::{
     Handler, Incoming, Meter, PeekedBytes, RelayOutcome, ServeError, Server, StopToken, Stream,
     TunnelFault, relay_streams,
@@ -26,7 +26,7 @@ use l7_proxy::failure::{Failure, Flag};
 use l7_proxy::policy::ConnectionVerdict;
 use l7_proxy::proxy::Proxy;
 use l7_proxy::state::{XdsState, own_workload};
-use l7_proxy::telemetry::ConnectionInfo;
+use l7_proxy::telemetry::{ConnectionInfo, Rejected};
 use l7_proxy::{connection, policy};
 use ops::workers::WorkerId;
 use proxy_core::telemetry::{WorkloadLabels, baggage};
@@ -232,32 +232,51 @@ impl<S: StreamService> StreamHandler<S> {
     }
 
     fn identify_peer(&self, incoming: &Incoming) -> DownstreamPeer {
-        let xds = self.proxy.state.read();
-        let network = &self.proxy.local.network;
-        let sender = xds.mesh.workload_by_ip(network, self.peer_addr.ip());
-        let claimed = incoming.request.network.as_ref();
-        let is_remote = S::CLIENTS == Clients::OtherNetworks
-            || sender.is_some_and(|sender| sender.relays_for(&incoming.peer))
+        let client = TunnelClient {
+            clients: S::CLIENTS,
+            worker: self.worker,
+            addr: self.peer_addr,
+            identity: &incoming.peer,
+        };
+        client.identify(&self.proxy, &incoming.request)
+    }
+}
+
+/// The authenticated end of a tunnel.
+pub(crate) struct TunnelClient<'a> {
+    pub clients: Clients,
+    pub worker: WorkerId,
+    pub addr: SocketAddr,
+    pub identity: &'a SpiffeId,
+}
+
+impl TunnelClient<'_> {
+    pub(crate) fn identify(&self, proxy: &Proxy, request: &ConnectRequest) -> DownstreamPeer {
+        let xds = proxy.state.read();
+        let network = &proxy.local.network;
+        let sender = xds.mesh.workload_by_ip(network, self.addr.ip());
+        let claimed = request.network.as_ref();
+        let is_remote = self.clients == Clients::OtherNetworks
+            || sender.is_some_and(|sender| sender.relays_for(self.identity))
             || claimed.is_some_and(|claimed| !claimed.eq_ignore_ascii_case(network));
         // On one network, a client that has picked an endpoint of this cluster names the service by its host.
-        let is_for_this_cluster = matches!(incoming.request.authority, Authority::Host(..))
-            && sender.is_some_and(|sender| sender.cluster_id != self.proxy.local.cluster_id);
+        let is_for_this_cluster = matches!(request.authority, Authority::Host(..))
+            && sender.is_some_and(|sender| sender.cluster_id != proxy.local.cluster_id);
 
         // Prefer the workload found by source IP to the client's unverified baggage. Networks may share addresses.
         let source = match sender {
-            Some(workload) if !is_remote && workload.identity == incoming.peer => {
+            Some(workload) if !is_remote && workload.identity == *self.identity => {
                 WorkloadLabels::from_workload(workload)
             }
-            _ => WorkloadLabels::from_peer(incoming.request.baggage.as_ref(), &incoming.peer),
+            _ => WorkloadLabels::from_peer(request.baggage.as_ref(), self.identity),
         };
-        let request = &incoming.request;
         let forwarded = request.forwarded.as_ref();
         DownstreamPeer {
             scheme: "http",
             worker: self.worker,
-            addr: self.peer_addr,
-            identity: Some(incoming.peer.clone()),
-            source: source.with_principal(incoming.peer.clone()),
+            addr: self.addr,
+            identity: Some(self.identity.clone()),
+            source: source.with_principal(self.identity.clone()),
             authority: request.authority.clone(),
             propagated: PropagatedMetadata {
                 baggage: request.baggage.clone(),
@@ -276,7 +295,7 @@ impl<S: StreamService> StreamHandler<S> {
 
 /// Resolves the destination and authorizes the connection at L4. Waits up to [`CONFIG_WAIT_TIMEOUT`] for missing
 /// config.
-pub(super) async fn admit(proxy: &Proxy, peer: &DownstreamPeer) -> Result<Destination, Failure> {
+pub(crate) async fn admit(proxy: &Proxy, peer: &DownstreamPeer) -> Result<Destination, Failure> {
     admit_to(proxy, peer, |xds| {
         Destination::resolve(xds, &proxy.local, &peer.authority, peer.namespace())
     })
@@ -330,10 +349,30 @@ fn check_exposed(
 }
 
 pub(crate) fn reject(proxy: &Proxy, peer: &DownstreamPeer, incoming: Incoming, failure: &Failure) {
-    proxy
-        .recorder
-        .record_rejection(&peer.connection_info(), failure);
+    record_rejection(proxy, peer, failure);
     incoming.reject(failure.status());
+}
+
+pub(super) fn record_rejection(proxy: &Proxy, peer: &DownstreamPeer, failure: &Failure) {
+    let service = {
+        let mesh = &proxy.state.read().mesh;
+        let namespace = Some(peer.namespace());
+        let service = match &peer.authority {
+            Authority::Addr(address) => {
+                mesh.service_by_vip(&proxy.local.network, address.ip(), namespace)
+            }
+            Authority::Host(host, _) => mesh.service_by_host(host, namespace),
+        };
+        service.map(|service| service.as_ref().into())
+    };
+    let rejected = Rejected {
+        conn: &peer.connection_info(),
+        source: &peer.source,
+        service,
+        port: peer.authority.port(),
+        protocol: network_policy::Protocol::Tcp,
+    };
+    proxy.recorder.record_rejected_connection(rejected, failure);
 }
 
 /// A CONNECT request that waits for its response, and the baggage of that response.

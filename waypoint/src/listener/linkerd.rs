@@ -162,9 +162,7 @@ async fn serve_connection(
             };
             connection::serve(Arc::clone(&proxy), downstream, Accepted(stream)).await;
         }
-        Err(failure) => proxy
-            .recorder
-            .record_rejection(&peer.connection_info(), &failure),
+        Err(failure) => super::hbone::record_rejection(&proxy, &peer, &failure),
     }
 }
 

@@ -156,7 +156,7 @@ impl TestEnv {
             state: Arc::clone(&state),
             certificates,
             recorder: recorder(metrics.clone(), workers.count()),
-            workers,
+            workers: Arc::new(workers),
             hbone: tunnel_config(),
             limits: Limits {
                 tunnels: 100,

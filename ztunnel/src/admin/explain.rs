@@ -5,12 +5,15 @@
 //! Takes a source and a destination as a user writes them. Returns each hop with its identities, transport and policy
 //! verdict, or the reason why there is no route. L7 processing is not covered: query the waypoint for that.
 
+mod arrival;
 mod names;
 mod path;
 
-use admin_api::ztunnel::{Explanation, PolicyVerdict, WorkloadSummary};
+use admin_api::ztunnel::{Explanation, PolicyVerdict, Transport, WorkloadSummary};
 use mesh::{Decision, EndpointHealth, PolicySet, Store, Workload};
+use network_policy::{Direction, Flow, Verdict};
 
+pub(crate) use self::arrival::{Application, arrive};
 pub(crate) use self::names::ExplainError;
 use crate::route::ProxyPorts;
 
@@ -21,6 +24,7 @@ pub(crate) struct ExplainContext<'a> {
     pub health: &'a EndpointHealth,
     /// The network of this proxy.
     pub network: &'a str,
+    pub cluster: &'a str,
     pub proxy_ports: ProxyPorts,
     pub now: std::time::Instant,
 }
@@ -28,7 +32,7 @@ pub(crate) struct ExplainContext<'a> {
 /// The connection to explain.
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct ExplainQuery<'q> {
-    /// "namespace/pod", "namespace/deploy/name", or an address.
+    /// "namespace/pod", "namespace/deploy/name", an address, or "outside/" with the address of a host that the mesh does not know.
     pub source: &'q str,
     /// A service name as a client would use it, an address, or "namespace/pod".
     pub destination: &'q str,
@@ -52,11 +56,8 @@ pub(crate) fn explain(
 
 fn summarize(ctx: ExplainContext<'_>, workload: &Workload) -> WorkloadSummary {
     WorkloadSummary {
-        workload: format!("{}/{}", workload.namespace, workload.name),
-        node: workload.node.to_string(),
-        identity: workload.identity.to_string(),
-        in_mesh: path::is_in_mesh(workload),
         local: ctx.store.is_local(workload),
+        ..proxy_core::explain::summarize(workload)
     }
 }
 
@@ -71,6 +72,35 @@ fn evaluate(policies: &PolicySet, connection: &mesh::Connection<'_>) -> PolicyVe
         allowed: decision.is_allowed(),
         reason,
         policies: policies.names().map(|name| name.to_string()).collect(),
+    }
+}
+
+/// Adds the verdict of NetworkPolicies, which proxies check before other policies.
+fn apply_network_policies(
+    ctx: ExplainContext<'_>,
+    flow: &Flow,
+    transport: &Transport,
+    verdict: &mut PolicyVerdict,
+) {
+    let store = ctx.store;
+    for direction in Direction::BOTH {
+        match store.network_policies().evaluate(flow, direction) {
+            Verdict::NotIsolated => {}
+            Verdict::Allowed(policy) => verdict.policies.push(format!("NetworkPolicy {policy}")),
+            Verdict::Denied(denial) => {
+                let subject = store.workload_by_ip(ctx.network, flow.subject(direction).ip);
+                let is_captured = subject.is_some_and(|pod| {
+                    path::is_in_mesh(pod)
+                        && (pod.udp_tunnel || flow.protocol == network_policy::Protocol::Tcp)
+                });
+                verdict.allowed = false;
+                verdict.reason = denial.to_string();
+                if *transport == Transport::Plain && !is_captured {
+                    verdict.reason += ", if the CNI enforces it";
+                }
+                break;
+            }
+        }
     }
 }
 

@@ -1,18 +1,25 @@
 // SPDX-License-Identifier: Apache-2.0
 //! `/debug/explain?source=&destination=&port=`: predicts the route and policy decision for a connection from the
-//! current state.
+//! current state. A POST does so for a call that arrives at a pod. Both add what only the pod's own ztunnel knows.
 
 use std::net::SocketAddr;
 use std::time::Instant;
 
-use admin_api::ztunnel::Explanation;
+use admin_api::explain::{Decision, Report};
+use admin_api::ztunnel::{Explanation, Failure, HopTarget, Transport, WorkloadSummary};
+use capture::contract::{DNS_PORT, UDP_PORTS};
+use capture::socket_table;
 use http::StatusCode;
 use identity::CertificateState;
-use mesh::Store;
+use mesh::{EndpointHealth, Store};
+use network_policy::Protocol;
 use ops::admin::{AdminRequest, AdminResponse, json, text};
+use proxy_core::explain::{ParsedCall, describe_failure, summarize};
 
 use super::AdminState;
-use super::explain::{ExplainContext, ExplainQuery, explain};
+use super::explain::{Application, ExplainContext, ExplainQuery, arrive, explain};
+
+const MAX_LISTED_SOCKETS: usize = 8;
 
 const USAGE: &str = "usage: /debug/explain?source=NAMESPACE/POD&destination=SERVICE&port=PORT\n\
 source may be an address, destination an address or NAMESPACE/POD; port is optional for a service with a single port;\n\
@@ -26,8 +33,8 @@ pub(super) fn page(admin: &AdminState, request: &AdminRequest) -> AdminResponse 
         return text(StatusCode::BAD_REQUEST, USAGE);
     };
     let protocol = match value("protocol") {
-        None | Some("tcp") => network_policy::Protocol::Tcp,
-        Some("udp") => network_policy::Protocol::Udp,
+        None | Some("tcp") => Protocol::Tcp,
+        Some("udp") => Protocol::Udp,
         Some(_) => return text(StatusCode::BAD_REQUEST, USAGE),
     };
     let query = ExplainQuery {
@@ -36,30 +43,245 @@ pub(super) fn page(admin: &AdminState, request: &AdminRequest) -> AdminResponse 
         destination,
         port,
     };
-    // Always lock in this order: writers wait for both locks.
-    let store = admin.mesh.read();
-    let health = admin.endpoints.health();
-    let context = ExplainContext {
-        store: &store,
-        health: &health,
+    let explained = explain(
+        context(admin, &admin.mesh.read(), &EndpointHealth::default()),
+        query,
+    );
+    let mut explanation = match explained {
+        Ok(explanation) => explanation,
+        Err(error) => return text(StatusCode::NOT_FOUND, format!("{error}\n")),
+    };
+
+    let client = &explanation.source;
+    let problem = (client.local && client.in_mesh)
+        .then(|| pod_problem(admin, client))
+        .flatten();
+    explanation.notes = notes(&admin.mesh.read(), &explanation);
+    explanation.notes.extend(problem.clone());
+    if let Some(mut departure) = explanation.departure.take() {
+        if let Some(problem) = problem {
+            departure.decisions = vec![Decision::refusing(problem)];
+        }
+        complete_departure(admin, &explanation, &mut departure);
+        explanation.departure = Some(departure);
+    }
+    json(&explanation)
+}
+
+pub(super) fn arrival_page(admin: &AdminState, request: &AdminRequest) -> AdminResponse {
+    let parsed = match ParsedCall::from_body(&request.body) {
+        Ok(parsed) => parsed,
+        Err(error) => return error.response(),
+    };
+    let (mut decision, application) = arrive(
+        context(admin, &admin.mesh.read(), &EndpointHealth::default()),
+        &parsed,
+    );
+
+    let application = application.filter(|application| {
+        decision.allowed && admin.mesh.read().is_local(&application.workload)
+    });
+    if let Some(application) = application
+        && let Some(problem) = pod_problem(admin, &summarize(&application.workload))
+            .or_else(|| listener_problem(admin, &application))
+    {
+        // Only a proxy tries another endpoint.
+        let is_retried = parsed.identity.is_some() && application.protocol == Protocol::Tcp;
+        decision = Decision {
+            allowed: false,
+            reason: problem,
+            is_retried,
+            ..decision
+        };
+    }
+
+    json(&Report {
+        cluster: admin.cluster_id.to_string(),
+        decisions: vec![decision],
+        serves_host: false,
+        last_failure: last_failure(admin, |failure| {
+            failure.direction == "inbound"
+                && Some(failure.src.ip()) == parsed.call.source_ip
+                && failure.dst.ip() == parsed.address.ip()
+                && failure.details.port == Some(parsed.authority.port())
+        }),
+    })
+}
+
+/// `health` is empty, so that an ejected endpoint is explained too.
+fn context<'a>(
+    admin: &'a AdminState,
+    store: &'a Store,
+    health: &'a EndpointHealth,
+) -> ExplainContext<'a> {
+    ExplainContext {
+        store,
+        health,
         network: admin.proxies.network(),
+        cluster: &admin.cluster_id,
         proxy_ports: admin.proxies.proxy_ports(),
         now: Instant::now(),
-    };
-    match explain(context, query) {
-        Ok(explanation) => {
-            let notes = notes(admin, &store, &explanation);
-            json(&Explanation {
-                notes,
-                ..explanation
-            })
-        }
-        Err(error) => text(StatusCode::NOT_FOUND, format!("{error}\n")),
     }
 }
 
-/// Collects the notes. For a client on this node, they include its certificate and proxy state.
-fn notes(admin: &AdminState, store: &Store, explanation: &Explanation) -> Vec<String> {
+fn complete_departure(admin: &AdminState, explanation: &Explanation, departure: &mut Report) {
+    let shared = admin.proxies.shared();
+    let client = &explanation.source;
+    let namespace = |pod: &WorkloadSummary| {
+        pod.workload
+            .split('/')
+            .next()
+            .unwrap_or_default()
+            .to_owned()
+    };
+    for decision in &mut departure.decisions {
+        let Some(hop) = decision.next.as_mut().map(|call| &mut call.hop) else {
+            continue;
+        };
+        if hop.to == HopTarget::Outside && shared.on_demand.is_some() {
+            decision.unchecked.push("whether the address is in the mesh: this ztunnel knows only what its pods have called".to_owned());
+        }
+
+        let takes_shortcut = |server: &WorkloadSummary| {
+            server.local
+                && shared
+                    .settings
+                    .same_node
+                    .allows(&namespace(client), &namespace(server))
+        };
+        let is_tcp_tunnel = hop.transport == Transport::Hbone && explanation.protocol.is_none();
+        if is_tcp_tunnel
+            && hop.to == HopTarget::Endpoint
+            && client.local
+            && hop.server.as_ref().is_some_and(takes_shortcut)
+        {
+            hop.transport = Transport::SameNode;
+            hop.cipher = None;
+        }
+    }
+
+    let host = explanation
+        .service
+        .as_ref()
+        .and_then(|service| service.split('/').nth(1));
+    let destination = explanation.destination.parse::<SocketAddr>().ok();
+    departure.last_failure = last_failure(admin, |failure| {
+        let is_destination = match host {
+            Some(_) => failure.details.service.as_deref() == host,
+            None => {
+                failure
+                    .details
+                    .port
+                    .map(|port| SocketAddr::new(failure.dst.ip(), port))
+                    == destination
+            }
+        };
+        failure.direction == "outbound"
+            && Some(failure.src.ip()) == explanation.source_ip
+            && is_destination
+    });
+}
+
+fn last_failure(admin: &AdminState, is_selected: impl Fn(&Failure) -> bool) -> Option<String> {
+    let failure = admin
+        .recorder
+        .recent_failures
+        .latest()
+        .into_iter()
+        .rfind(is_selected)?;
+    describe_failure(failure.unix_milliseconds, &failure.reason)
+}
+
+/// Why this ztunnel refuses the traffic of a pod on its node, if it does.
+fn pod_problem(admin: &AdminState, pod: &WorkloadSummary) -> Option<String> {
+    let WorkloadSummary {
+        workload, identity, ..
+    } = pod;
+    let pods = admin.proxies.view();
+    let Some(served) = pods
+        .values()
+        .find(|pod| format!("{}/{}", pod.info.namespace, pod.info.name) == *workload)
+    else {
+        return Some(format!("{workload} is not served here (yet)"));
+    };
+    if let Some(error) = &served.binding_error {
+        return Some(format!("its connections are refused: {error}"));
+    }
+
+    let states = admin.certificates.states();
+    match &states
+        .iter()
+        .find(|status| status.identity.as_str() == identity)?
+        .state
+    {
+        CertificateState::Available { .. } => None,
+        CertificateState::Initializing => {
+            Some(format!("there is no certificate yet for {identity}"))
+        }
+        CertificateState::Unavailable(error) => {
+            Some(format!("there is no certificate for {identity}: {error}"))
+        }
+    }
+}
+
+/// Reads the pod's socket table, so the application sees no connection.
+fn listener_problem(admin: &AdminState, application: &Application) -> Option<String> {
+    let Application {
+        workload,
+        address,
+        protocol,
+    } = application;
+    if workload.application_tunnel.is_some() {
+        return None;
+    }
+    let pod = admin
+        .proxies
+        .shared()
+        .local_pods
+        .find(workload, address.ip())?;
+    let read = if *protocol == Protocol::Udp {
+        socket_table::udp_sockets
+    } else {
+        socket_table::tcp_listeners
+    };
+    let mut bound = pod.netns.enter(read).ok()?.ok()?;
+
+    // The table does not say whether an IPv6 socket takes IPv4 too, as it does by default.
+    let accepts = |own: &SocketAddr| {
+        own.ip() == address.ip()
+            || own.ip().is_unspecified() && (own.is_ipv6() || address.is_ipv4())
+    };
+    if bound
+        .iter()
+        .any(|own| own.port() == address.port() && accepts(own))
+    {
+        return None;
+    }
+
+    bound.retain(|own| {
+        !admin.proxies.proxy_ports().contains(own.port())
+            && own.port() != DNS_PORT
+            && !UDP_PORTS.contains(&own.port())
+    });
+    bound.sort_by_key(|own| (own.port() != address.port(), *own));
+    bound.dedup();
+    let listed = Vec::from_iter(
+        bound
+            .iter()
+            .take(MAX_LISTED_SOCKETS)
+            .map(ToString::to_string),
+    );
+    let others = if listed.is_empty() {
+        "no port".to_owned()
+    } else {
+        listed.join(", ")
+    };
+    Some(format!(
+        "nothing listens on {address}; the pod listens on {others}"
+    ))
+}
+
+fn notes(store: &Store, explanation: &Explanation) -> Vec<String> {
     let client = &explanation.source;
     let mut notes = Vec::new();
     if !client.local {
@@ -67,34 +289,6 @@ fn notes(admin: &AdminState, store: &Store, explanation: &Explanation) -> Vec<St
             "{} is not on this node: query the ztunnel on its node for details",
             client.workload
         ));
-    } else if client.in_mesh {
-        let states = admin.certificates.states();
-        let certificate = states
-            .iter()
-            .find(|status| status.identity.as_str() == client.identity);
-        match certificate.map(|status| &status.state) {
-            Some(CertificateState::Available { .. }) => {}
-            Some(CertificateState::Initializing) | None => notes.push(format!(
-                "there is no certificate yet for {}",
-                client.identity
-            )),
-            Some(CertificateState::Unavailable(error)) => notes.push(format!(
-                "there is no certificate for {}: {error}",
-                client.identity
-            )),
-        }
-        let pods = admin.proxies.view();
-        let pod = pods
-            .values()
-            .find(|pod| format!("{}/{}", pod.info.namespace, pod.info.name) == client.workload);
-        match pod {
-            None => notes.push(format!("{} is not served here (yet)", client.workload)),
-            Some(pod) => {
-                if let Some(error) = &pod.binding_error {
-                    notes.push(format!("its connections are refused: {error}"));
-                }
-            }
-        }
     }
     let hops = explanation.hops.iter();
     for policy in hops.flat_map(|hop| &hop.verdict.policies) {

@@ -239,6 +239,10 @@ impl Proxies {
         &self.shared.settings.network
     }
 
+    pub(crate) fn shared(&self) -> &SharedState {
+        &self.shared
+    }
+
     /// The proxy's ports inside each pod.
     pub(crate) fn proxy_ports(&self) -> ProxyPorts {
         ProxyPorts::new(self.shared.settings.socks5)

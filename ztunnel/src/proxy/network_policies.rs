@@ -119,24 +119,29 @@ impl Inbound<'_> {
         loop {
             let (denial, is_known) = {
                 let store = shared.mesh.read();
-                let source = self.source(&store, network, workload);
-                let is_known = source.is_ok();
-                let source = source.unwrap_or_else(|ip| Endpoint { ip, pod: None });
-                let address = in_family_of(source.ip, workload, self.destination.ip());
-                let flow = Flow {
-                    source,
-                    destination: workload.policy_endpoint(address),
-                    protocol: self.protocol,
-                    port: self.destination.port(),
-                };
+                let flow = self.flow(&store, network, workload);
                 match CheckedFlow::inbound(flow, self.identity).admit(&store, tracked) {
                     Ok(()) => return Ok(()),
-                    Err(denial) => (denial, is_known),
+                    Err(denial) => (denial, self.source(&store, network, workload).is_ok()),
                 }
             };
             if is_known || timeout_at(deadline, changes.changed()).await.is_err() {
                 return Err(denied(denial));
             }
+        }
+    }
+
+    /// The traffic as policies see it.
+    pub(crate) fn flow(&self, store: &Store, network: &str, workload: &Workload) -> Flow {
+        let source = self
+            .source(store, network, workload)
+            .unwrap_or_else(|ip| Endpoint { ip, pod: None });
+        let address = in_family_of(source.ip, workload, self.destination.ip());
+        Flow {
+            source,
+            destination: workload.policy_endpoint(address),
+            protocol: self.protocol,
+            port: self.destination.port(),
         }
     }
 

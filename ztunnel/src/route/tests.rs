@@ -18,7 +18,7 @@ use super::*;
 
 const SERVICE: &str = "cart.shop.svc.cluster.local";
 const WAYPOINT: &str = "wp.shop.svc.cluster.local";
-const PROXY_PORTS: ProxyPorts = ProxyPorts(Socks5::Off);
+const PROXY_PORTS: ProxyPorts = ProxyPorts(Some(Socks5::Off));
 
 fn ip(text: &str) -> IpAddr {
     text.parse().unwrap()

@@ -4,9 +4,12 @@
 use std::net::SocketAddr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use admin_api::waypoint::FailureDetails;
 pub(super) use admin_api::ztunnel::Failure as FailureEntry;
+use hbone::wire::Authority;
 
 use super::Reporter;
+use super::access_log::LogFields;
 use crate::failure::ResponseFlag;
 
 /// An entry for a source of which only the address is known.
@@ -24,7 +27,26 @@ pub(super) fn anonymous(
         src,
         src_identity: None,
         dst,
+        details: FailureDetails::default(),
         flag: flag.as_str().into(),
         reason,
+    }
+}
+
+pub(super) fn details(fields: &LogFields<'_>) -> FailureDetails {
+    let labels = fields.labels;
+    FailureDetails {
+        caller: proxy_core::telemetry::caller_name(&labels.source.standard),
+        service: labels
+            .service
+            .as_ref()
+            .map(|service| service.hostname.to_string()),
+        port: Some(
+            fields
+                .authority
+                .map_or(fields.destination.port(), Authority::port),
+        ),
+        protocol: (labels.protocol == network_policy::Protocol::Udp).then(|| "udp".to_owned()),
+        ..FailureDetails::default()
     }
 }

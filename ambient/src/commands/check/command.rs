@@ -2,25 +2,63 @@
 //! Runs `ambient check`: queries the cluster and the mesh's pods, and passes the responses to the checks.
 
 use std::process::ExitCode;
+use std::time::{Duration, Instant};
 
+use clap::Args;
 use time::OffsetDateTime;
 
 use super::{Finding, Level, control_plane, install, linkerd, nodes};
 use crate::client::admin::AdminRequest;
+use crate::client::kubectl::NAMESPACES;
 use crate::client::response::Response;
 use crate::client::ztunnels::{CONFIG_DUMP, ISTIOD_ADMIN_PORT, Pod, QueryResult, Ztunnels};
-use crate::commands::{QueryArgs, cluster, ipam};
-use crate::output::{Output, pretty_json};
+use crate::commands::{QueryArgs, Scope, cluster, duration, ipam};
+use crate::kubernetes::Object;
+use crate::output::{CommandResult, Output, note};
 
-pub(crate) fn run(args: &QueryArgs) -> (String, ExitCode) {
-    render(&findings(&args.ztunnels), args.output)
+const RETRY_INTERVAL: Duration = Duration::from_secs(2);
+
+#[derive(Debug, Args)]
+pub(crate) struct Arguments {
+    /// Repeat the checks until none fails, for at most this time. Default: 5m
+    #[arg(long, value_name = "DURATION", num_args = 0..=1, default_missing_value = "5m", value_parser = duration)]
+    wait: Option<Duration>,
+    #[command(flatten)]
+    scope: Scope,
+    #[command(flatten)]
+    args: QueryArgs,
+}
+
+pub(crate) fn run(Arguments { wait, scope, args }: &Arguments) -> CommandResult {
+    scope.check(&args.ztunnels)?;
+    let start = Instant::now();
+    let mut awaited = String::new();
+    loop {
+        let findings = findings(&args.ztunnels, scope);
+        let failure = findings
+            .iter()
+            .find(|finding| finding.level == Level::Failure);
+        let Some(failure) = failure.filter(|_| wait.is_some_and(|limit| start.elapsed() < limit))
+        else {
+            return Ok(render(&findings, args.output));
+        };
+
+        if awaited != failure.message {
+            note(format_args!(
+                "waiting for {}: {}",
+                failure.category, failure.message
+            ));
+            awaited.clone_from(&failure.message);
+        }
+        std::thread::park_timeout(RETRY_INTERVAL);
+    }
 }
 
 /// The report of these findings, and the exit status.
 pub(crate) fn render(findings: &[Finding], output: Output) -> (String, ExitCode) {
     let text = match output {
-        Output::Table => super::table(findings),
-        Output::Json => pretty_json(&super::json(findings)),
+        Output::Table => super::table(findings) + "\n" + &super::verdict(findings),
+        Output::Json | Output::Yaml => output.data(&super::json(findings)),
     };
     match super::is_healthy(findings) {
         true => (text, ExitCode::SUCCESS),
@@ -28,10 +66,22 @@ pub(crate) fn render(findings: &[Finding], output: Output) -> (String, ExitCode)
     }
 }
 
-pub(crate) fn findings(ztunnels: &Ztunnels) -> Vec<Finding> {
+pub(crate) fn findings(ztunnels: &Ztunnels, scope: &Scope) -> Vec<Finding> {
     let mut findings = Vec::new();
     if ztunnels.uses_cluster() {
         let namespace = &ztunnels.system_namespace;
+        if let Err(error) = ztunnels.cluster.find::<Object>(NAMESPACES, namespace)
+            && !error.is_forbidden()
+        {
+            // kubectl logs each attempt before its message.
+            let cause = error.cause.lines().last().unwrap_or_default();
+            return vec![Finding::new(
+                "cluster",
+                Level::Failure,
+                format!("can't be queried: {cause}"),
+            )];
+        }
+
         for component in install::components(namespace, |component| ztunnels.name_of(component)) {
             let checked = component.read(&ztunnels.cluster);
             let is_missing = checked
@@ -43,7 +93,7 @@ pub(crate) fn findings(ztunnels: &Ztunnels) -> Vec<Finding> {
                 None => findings.extend(component.findings(checked)),
             }
         }
-        findings.extend(check_mesh_pods(ztunnels));
+        findings.extend(check_mesh_pods(ztunnels, scope));
         findings.extend(cluster::summary(ztunnels));
         findings.extend(ipam::summary(ztunnels));
     }
@@ -51,21 +101,21 @@ pub(crate) fn findings(ztunnels: &Ztunnels) -> Vec<Finding> {
     match ztunnels.query(CONFIG_DUMP) {
         Ok(responses) => {
             let evaluate = |response: QueryResult<_>| {
-                super::check_ztunnel(&response.target, response.result, now)
+                super::check_ztunnel(&response.target, response.result, scope, now)
             };
             findings.extend(responses.into_iter().flat_map(evaluate));
         }
-        Err(error) => findings.push(Finding {
-            category: "ztunnels".to_owned(),
-            level: Level::Failure,
-            message: format!("can't be queried: {error}"),
-        }),
+        Err(error) => findings.push(Finding::new(
+            "ztunnels",
+            Level::Failure,
+            format!("can't be queried: {error}"),
+        )),
     }
     findings
 }
 
 /// Runs the checks that query the mesh's own pods. Missing pods are reported by the install check.
-fn check_mesh_pods(ztunnels: &Ztunnels) -> Vec<Finding> {
+fn check_mesh_pods(ztunnels: &Ztunnels, scope: &Scope) -> Vec<Finding> {
     let mut pods = match ztunnels.mesh_pods() {
         Ok(pods) => pods,
         Err(error) => {
@@ -100,11 +150,10 @@ fn check_mesh_pods(ztunnels: &Ztunnels) -> Vec<Finding> {
             "/debug/linkerd",
         )));
     }
-    findings.extend(control_plane::configuration(&pages(
-        ztunnels,
-        &pods.replicas,
-        "/debug/problems",
-    )));
+    findings.extend(control_plane::configuration(
+        &pages(ztunnels, &pods.replicas, "/debug/problems"),
+        scope,
+    ));
     let proxies: Vec<String> = pods.ztunnels.iter().map(|pod| pod.name.clone()).collect();
     findings.extend(control_plane::sync(
         &pages(ztunnels, &pods.replicas, "/debug/connections"),

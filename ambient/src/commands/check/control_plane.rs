@@ -9,6 +9,7 @@ use admin_api::istiod::{Problems, Stream, Streams};
 use super::{Finding, Level};
 use crate::client::response::is_unreadable;
 use crate::client::ztunnels::QueryResult;
+use crate::commands::Scope;
 
 /// Checks each replica's `/debug/ca`.
 pub(crate) fn ca_status(replicas: &[QueryResult<CaReport>]) -> Vec<Finding> {
@@ -33,7 +34,7 @@ pub(crate) fn ca_status(replicas: &[QueryResult<CaReport>]) -> Vec<Finding> {
 }
 
 /// Reports `/debug/problems` of the first replica that responds, since all replicas watch the same objects.
-pub(crate) fn configuration(replicas: &[QueryResult<Problems>]) -> Vec<Finding> {
+pub(crate) fn configuration(replicas: &[QueryResult<Problems>], scope: &Scope) -> Vec<Finding> {
     let finding = |level, message| Finding::new("configuration", level, message);
     let pages = replicas.iter().flat_map(|replica| &replica.result);
     let Some(problems) = pages.clone().next() else {
@@ -47,9 +48,6 @@ pub(crate) fn configuration(replicas: &[QueryResult<Problems>]) -> Vec<Finding> 
             .collect();
     };
     let mut messages = problems.source.clone();
-    for (object, list) in &problems.objects {
-        messages.extend(list.iter().map(|problem| format!("{object}: {problem}")));
-    }
 
     // Each replica only knows its own xDS clients.
     let clients: BTreeMap<_, _> = pages.clone().flat_map(|page| &page.clients).collect();
@@ -68,13 +66,26 @@ pub(crate) fn configuration(replicas: &[QueryResult<Problems>]) -> Vec<Finding> 
         ));
     }
 
-    if messages.is_empty() {
-        return vec![finding(Level::Ok, "no configuration errors".to_owned())];
-    }
-    messages
+    let mut findings = Vec::from_iter(
+        messages
+            .into_iter()
+            .map(|message| finding(Level::Warning, message)),
+    );
+    for found in problems
+        .all_findings()
         .into_iter()
-        .map(|message| finding(Level::Warning, message))
-        .collect()
+        .filter(|found| !found.is_info() && scope.contains(found.namespace()))
+    {
+        let message = found.to_string();
+        findings.push(Finding {
+            details: Some(found).filter(|found| !found.code.is_empty()),
+            ..finding(Level::Warning, message)
+        });
+    }
+    if findings.is_empty() {
+        findings.push(finding(Level::Ok, "no configuration errors".to_owned()));
+    }
+    findings
 }
 
 /// Checks each replica's `/debug/connections`. A ztunnel that has lost the control plane still looks healthy on its
@@ -100,7 +111,7 @@ pub(crate) fn sync(replicas: &[QueryResult<Streams>], ztunnels: &[String]) -> Ve
     for pod in ztunnels {
         if !streams
             .iter()
-            .any(|stream| client(stream).starts_with(&format!("{pod}.")))
+            .any(|stream| stream.client().starts_with(&format!("{pod}.")))
         {
             findings.push(finding(
                 missing_level,
@@ -111,7 +122,7 @@ pub(crate) fn sync(replicas: &[QueryResult<Streams>], ztunnels: &[String]) -> Ve
         }
     }
     for stream in &streams {
-        let client = client(stream);
+        let client = stream.client();
         for (kind, state) in &stream.types {
             if let Some(reason) = &state.rejected {
                 findings.push(finding(
@@ -137,12 +148,6 @@ pub(crate) fn sync(replicas: &[QueryResult<Streams>], ztunnels: &[String]) -> Ve
         ));
     }
     findings
-}
-
-/// Extracts POD.NAMESPACE from a node ID `KIND~ADDRESS~POD.NAMESPACE~DOMAIN`.
-fn client(stream: &Stream) -> &str {
-    let id = &stream.node;
-    id.split('~').nth(2).unwrap_or(id)
 }
 
 #[cfg(test)]
@@ -223,11 +228,14 @@ mod tests {
                        "unknown": [{"kind": "Secret", "name": "a/k", "ageSeconds": 9, "error": "e"}]}),
             )
         };
-        let output = table(&configuration(&[no_response(), replica(), replica()]));
+        let output = table(&configuration(
+            &[no_response(), replica(), replica()],
+            &Scope::default(),
+        ));
         assert_eq!(
             output,
-            "configuration\n  warn  s\n  warn  Service a/b: p\n  warn  client c: r\n  \
-             warn  Secret a/k has been unreadable for 9 s, and proxies keep what they have of it: e\n"
+            "configuration\n  warn  s\n  warn  client c: r\n  \
+             warn  Secret a/k has been unreadable for 9 s, and proxies keep what they have of it: e\n  warn  Service a/b: p\n"
         );
     }
 
@@ -237,7 +245,10 @@ mod tests {
             target: "a".to_owned(),
             result: Problems::read(&json!({"source": 7}), || "page".to_owned()),
         };
-        let output = table(&configuration(&[no_response(), unreadable]));
+        let output = table(&configuration(
+            &[no_response(), unreadable],
+            &Scope::default(),
+        ));
         assert!(
             output.contains("warn  page: cannot read the response of istiod-lite: source: "),
             "{output}"

@@ -18,7 +18,7 @@ use super::{DISABLED, LocalArgs};
 use crate::client::admin::Error;
 use crate::client::kubectl::{self, Cluster};
 use crate::kubernetes::Object;
-use crate::output::{CommandResult, Output, note, pretty_json};
+use crate::output::{CommandResult, Output, note};
 
 /// How long the token controller may take to fill a Secret.
 const TOKEN_TIMEOUT: Duration = Duration::from_secs(60);
@@ -266,7 +266,7 @@ pub(super) fn link(args: &LinkArgs) -> CommandResult {
             ));
         }
         // JSON is valid YAML, so `kubectl apply` accepts it.
-        return Ok((pretty_json(&secret), ExitCode::SUCCESS));
+        return Ok((args.local.output.data(&secret), ExitCode::SUCCESS));
     }
     // istiod stops reading a cluster whose Secret is updated, until it restarts.
     if is_for_istiod
@@ -281,7 +281,7 @@ pub(super) fn link(args: &LinkArgs) -> CommandResult {
     let secret = format!("{}/{}", local.namespace, objects::secret_name(&cluster));
     let server = endpoint.server.unwrap_or_default();
     let text = match args.local.output {
-        Output::Json => pretty_json(&json!({
+        format @ (Output::Json | Output::Yaml) => format.data(&json!({
             "name": cluster, "secretName": secret, "server": server, "serviceAccount": account,
             "token": format!("{}/{}", remote.namespace, token.metadata.name), "revoked": revoked,
         })),
@@ -374,8 +374,8 @@ pub(super) fn unlink(args: &UnlinkArgs) -> CommandResult {
         note("the token stays valid: repeat the command with --remote-context to revoke it");
     }
     let text = match args.local.output {
-        Output::Json => {
-            pretty_json(&json!({"name": cluster, "secretName": deleted, "revoked": revoked}))
+        format @ (Output::Json | Output::Yaml) => {
+            format.data(&json!({"name": cluster, "secretName": deleted, "revoked": revoked}))
         }
         Output::Table => format!("cluster {cluster} unlinked\n{}", revoked_lines(&revoked)),
     };

@@ -1,96 +1,187 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Picks the control plane's findings that concern the path of one connection.
+//! Picks the control plane's findings that may concern one call.
 
-use admin_api::istiod::Problems;
-use admin_api::ztunnel::Explanation;
+use std::collections::BTreeSet;
 
-/// Selects the `/debug/problems` findings about the pods, service, waypoint and policies in a ztunnel's explanation,
-/// and about objects that target that service or its namespace.
-pub(crate) fn on_path(explanation: &Explanation, problems: &Problems) -> Vec<String> {
-    let hops = explanation.hops.iter();
-    let servers = hops
-        .clone()
-        .flat_map(|hop| &hop.server)
-        .map(|server| &server.workload);
-    let source = &explanation.source.workload;
-    let namespace_of = |name: &str| name.split('/').next().unwrap_or_default().to_owned();
-    let destinations = servers.clone().chain(&explanation.service);
-    let namespaces: Vec<_> = destinations.map(|name| namespace_of(name)).collect();
+use admin_api::istiod::{Finding, Problems};
+use admin_api::ztunnel::HopTarget;
+use model::finding::Code;
 
-    let host = (explanation.service.as_ref()).and_then(|service| service.split('/').nth(1));
-    let matches_host = |pattern: &String| {
-        host.is_some_and(|host| {
-            pattern
-                .strip_prefix('*')
-                .map_or(host == pattern, |end| host.ends_with(end))
-        })
-    };
+use super::Explanation;
 
-    let mut named = vec![format!("Namespace {}", namespace_of(source))];
-    named.extend(servers.chain([source]).map(|pod| format!("Pod {pod}")));
-    let policies = hops.flat_map(|hop| &hop.verdict.policies);
-    named.extend(policies.map(|policy| format!("AuthorizationPolicy {policy}")));
+const MAX_FINDINGS: usize = 10;
+/// An object with one of these may be meant for the call, although it does not apply to it.
+const DETACHED: [Code; 3] = [
+    Code::NoMatchingWorkload,
+    Code::UnresolvedReference,
+    Code::NotAccepted,
+];
+const INGRESS_KINDS: [&str; 5] = [
+    "Gateway",
+    "Route",
+    "ListenerSet",
+    "VirtualService",
+    "Ingress",
+];
 
-    let mut found = Vec::new();
-    for (object, findings) in &problems.objects {
-        let namespace = namespace_of(object.split_once(' ').unwrap_or_default().1);
-        let affects_path = problems.affects.get(object).is_some_and(|affected| {
-            affected.hosts.iter().any(matches_host)
-                || (affected.namespace && namespaces.contains(&namespace))
-        });
-        if affects_path || named.contains(object) {
-            found.extend(
-                findings
-                    .iter()
-                    .map(|finding| format!("{object}: {finding}")),
-            );
+/// What the paths of a call touch.
+#[derive(Default)]
+struct Touched {
+    /// As in `Pod shop/web`.
+    objects: BTreeSet<String>,
+    hosts: BTreeSet<String>,
+    /// Of the destinations.
+    namespaces: BTreeSet<String>,
+    /// An ingress gateway has no listener or route for the call.
+    is_unrouted: bool,
+}
+
+impl Touched {
+    fn new(Explanation { summary, paths, .. }: &Explanation) -> Self {
+        let mut touched = Self::default();
+        touched.add_pod(&summary.source.workload);
+        let steps = paths.iter().flat_map(|path| &path.steps);
+        let backends = steps
+            .clone()
+            .flat_map(|step| &step.decision.destination)
+            .chain(&summary.service);
+        for (namespace, host) in
+            backends.filter_map(|backend| backend.split(':').next()?.split_once('/'))
+        {
+            touched.namespaces.insert(namespace.to_owned());
+            touched.hosts.insert(host.to_owned());
         }
+
+        for (hop, decision) in steps.filter_map(|step| Some((step.hop.as_ref()?, &step.decision))) {
+            if let Some(server) = &hop.server {
+                let namespace = touched.add_pod(&server.workload);
+                touched.namespaces.insert(namespace.to_owned());
+            }
+            let with_kind = |policy: &String| {
+                if policy.contains(' ') {
+                    policy.clone()
+                } else {
+                    format!("AuthorizationPolicy {policy}")
+                }
+            };
+            touched
+                .objects
+                .extend(decision.policies.iter().map(with_kind));
+            touched.objects.extend(
+                decision
+                    .route
+                    .iter()
+                    .map(|rule| Vec::from_iter(rule.split(' ').take(2)).join(" ")),
+            );
+            touched.is_unrouted |= hop.to == HopTarget::Ingress
+                && !decision.allowed
+                && matches!(decision.status, None | Some(404));
+        }
+        touched
     }
-    found
+
+    /// Returns the pod's namespace.
+    fn add_pod<'p>(&mut self, pod: &'p str) -> &'p str {
+        let namespace = pod.split('/').next().unwrap_or_default();
+        self.objects
+            .extend([format!("Pod {pod}"), format!("Namespace {namespace}")]);
+        namespace
+    }
+
+    fn is_on_path(&self, finding: &Finding, problems: &Problems) -> bool {
+        let matches = |pattern: &String| {
+            self.hosts.iter().any(|host| {
+                pattern
+                    .strip_prefix('*')
+                    .map_or(host == pattern, |end| host.ends_with(end))
+            })
+        };
+        let affected = problems.affects.get(&finding.object);
+        self.objects.contains(&finding.object)
+            || affected.is_some_and(|affected| {
+                affected.hosts.iter().any(matches)
+                    || affected.namespace && self.namespaces.contains(finding.namespace())
+            })
+    }
+
+    fn is_nearby(&self, finding: &Finding) -> bool {
+        let kind = finding.object.split(' ').next().unwrap_or_default();
+        let is_for_ingress = INGRESS_KINDS.iter().any(|part| kind.contains(part));
+        let is_candidate =
+            DETACHED.iter().any(|code| code.name() == finding.code) && kind != "Service";
+        let is_near = self.namespaces.contains(finding.namespace());
+        is_candidate && (is_near || self.is_unrouted && is_for_ingress)
+            || is_near && kind == "Gateway"
+    }
+}
+
+/// Those on the path come first.
+pub(super) fn related(explanation: &Explanation, problems: &Problems) -> Vec<Finding> {
+    let touched = Touched::new(explanation);
+    let (mut related, others): (Vec<_>, Vec<_>) = problems
+        .all_findings()
+        .into_iter()
+        .partition(|finding| touched.is_on_path(finding, problems));
+    related.retain(|finding| finding.code != Code::UndeclaredProtocol.name());
+    related.extend(
+        others
+            .into_iter()
+            .filter(|finding| touched.is_nearby(finding)),
+    );
+    related.truncate(MAX_FINDINGS);
+    related
 }
 
 #[cfg(test)]
 mod tests {
+    use admin_api::explain::Decision;
     use serde_json::json;
 
+    use super::super::report::tests::explanation;
     use super::*;
     use crate::json::typed;
 
     #[test]
     fn only_findings_on_the_path_are_picked() {
-        let explanation = json!({
-            "source": {"workload": "front/web"},
-            "service": "shop/db.shop.svc.cluster.local",
-            "hops": [{"server": {"workload": "shop/db-1"}, "verdict": {"policies": ["shop/no"]}}],
-        });
+        let explanation = explanation(vec![Decision {
+            policies: vec!["shop/no".to_owned()],
+            ..Decision::refusing("")
+        }]);
         let host = |host: &str| json!({"hosts": [host]});
-        let namespace_wide = json!({"namespace": true});
+        let namespace_wide = || json!({"namespace": true});
         for (object, affected, is_on_path) in [
             ("Pod front/web", json!({}), true),
             ("Pod shop/db-1", json!({}), true),
             ("Pod shop/cart", json!({}), false),
-            ("Namespace front", namespace_wide.clone(), true),
-            ("Namespace shop", namespace_wide.clone(), true),
+            ("Namespace front", namespace_wide(), true),
             ("AuthorizationPolicy shop/no", json!({}), true),
             ("AuthorizationPolicy shop/other", json!({}), false),
-            ("HTTPRoute shop/a", host("db.shop.svc.cluster.local"), true),
-            (
-                "HTTPRoute shop/b",
-                host("cart.shop.svc.cluster.local"),
-                false,
-            ),
-            ("DestinationRule shop/all", host("*.local"), true),
-            ("NetworkPolicy shop/a", namespace_wide.clone(), true),
-            ("NetworkPolicy bank/a", namespace_wide.clone(), false),
+            ("HTTPRoute shop/a", host("db.shop.svc"), true),
+            ("HTTPRoute shop/b", host("cart.shop.svc"), false),
+            ("DestinationRule shop/all", host("*.svc"), true),
+            ("NetworkPolicy shop/a", namespace_wide(), true),
+            ("NetworkPolicy bank/a", namespace_wide(), false),
         ] {
             let problems =
                 json!({"objects": {object: ["spec: odd"]}, "affects": {object: affected}});
-            let expected = Vec::from_iter(is_on_path.then(|| format!("{object}: spec: odd")));
             assert_eq!(
-                on_path(&typed(&explanation), &typed(problems)),
-                expected,
+                related(&explanation, &typed(problems)).len(),
+                usize::from(is_on_path),
                 "{object}"
             );
         }
+    }
+
+    #[test]
+    fn a_policy_that_selects_nothing_is_picked_in_the_destinations_namespace() {
+        let findings = ["bank", "shop"].map(|namespace| json!({"object": format!("AuthorizationPolicy {namespace}/a"), "code": "NoMatchingWorkload"}));
+        let picked = related(
+            &explanation(vec![Decision::allowing("")]),
+            &typed(json!({"findings": findings})),
+        );
+        assert_eq!(
+            Vec::from_iter(picked.iter().map(Finding::namespace)),
+            ["shop"]
+        );
     }
 }

@@ -37,7 +37,7 @@ pub(super) const CLUSTER_POOL: &str = "(cluster-pool)";
 type Health = admin_api::ipam::Health<PoolUsage>;
 
 /// A pod of the operator, an agent, an announcer or a BGP speaker.
-pub(super) struct Component(pub(super) kubernetes::Pod);
+pub(crate) struct Component(pub(crate) kubernetes::Pod);
 
 impl Component {
     pub(super) fn is(&self, app: &str) -> bool {
@@ -73,18 +73,22 @@ impl Component {
     }
 
     fn health(&self, cluster: &Cluster) -> Result<Health, Error> {
+        self.admin(cluster).json(AdminRequest::Get("/healthz"))
+    }
+
+    pub(crate) fn admin(&self, cluster: &Cluster) -> Port {
         let kubernetes::Metadata {
             namespace, name, ..
         } = &self.0.metadata;
         let main = self.0.spec.containers.first();
         let port = main.and_then(|main| main.ports.iter().find(|port| port.name == "admin"));
         let port = port.map_or(AGENT_ADMIN_PORT, |port| port.container_port);
-        Port::of_pod(cluster, namespace, name, port).json(AdminRequest::Get("/healthz"))
+        Port::of_pod(cluster, namespace, name, port)
     }
 }
 
 /// The pods of address management that are not terminating.
-pub(super) fn components(cluster: &Cluster, namespace: &str) -> Result<Vec<Component>, Error> {
+pub(crate) fn components(cluster: &Cluster, namespace: &str) -> Result<Vec<Component>, Error> {
     let list: Vec<kubernetes::Pod> = cluster.items(&format!(
         "/api/v1/namespaces/{namespace}/pods?labelSelector=app%20in%20({})",
         APPS.join(",")

@@ -10,7 +10,7 @@ use ipnet::IpNet;
 use serde_json::{Map, Value, json};
 
 use crate::client::admin::Error;
-use crate::output::{CommandResult, Output, pretty_json};
+use crate::output::{CommandResult, Output};
 use crate::table;
 
 #[derive(Debug, Args)]
@@ -102,7 +102,7 @@ pub(super) fn run(args: &Arguments) -> CommandResult {
                 |text, line| text + line + "\n",
             )
         }
-        Output::Json => {
+        format @ (Output::Json | Output::Yaml) => {
             let number =
                 |figure: u128| u64::try_from(figure).map_or(json!(figure as f64), Value::from);
             let mut report: Map<_, _> = figures
@@ -110,7 +110,7 @@ pub(super) fn run(args: &Arguments) -> CommandResult {
                 .map(|&(_, key, figure)| (key.to_owned(), number(figure)))
                 .collect();
             report.insert("problems".to_owned(), json!(problems));
-            pretty_json(&report.into())
+            format.data(&report.into())
         }
     };
     Ok((text, ExitCode::from(u8::from(!problems.is_empty()))))

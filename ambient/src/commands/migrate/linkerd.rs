@@ -24,7 +24,7 @@ use self::verdicts::{Finding, Report, Verdict};
 use super::inventory::add;
 use crate::client::admin::Error;
 use crate::client::kubectl::{Cluster, name};
-use crate::output::{CommandResult, Output, escape, pretty_json};
+use crate::output::{CommandResult, Output, escape};
 
 const GUIDE: &str = "docs/guides/migrating-from-linkerd.md";
 
@@ -140,12 +140,12 @@ fn report(mut documents: Documents, arguments: &Arguments) -> CommandResult {
             table(objects, &report, &steps)
         ),
         Output::Table => table(objects, &report, &steps),
-        Output::Json => {
+        format @ (Output::Json | Output::Yaml) => {
             let findings = report.findings.iter().map(Finding::json_with_effect);
             let steps = steps
                 .iter()
                 .map(|step| json!({"title": step.title, "commands": step.commands}));
-            pretty_json(&json!({
+            format.data(&json!({
                 "objects": objects,
                 "defaultValues": uses_defaults,
                 "findings": Vec::from_iter(findings),

@@ -152,3 +152,19 @@ fn the_json_keeps_what_only_a_newer_ztunnel_knows() {
     );
     assert_eq!(listing.json(), workloads);
 }
+
+#[test]
+fn a_pod_is_listed_once_although_its_own_node_knows_more() {
+    let dumps = [json!({"uid": "a"}), json!({"uid": "a", "podUid": "1"})]
+        .map(|pod| Dump::from_json(&json!({"workloads": [pod]})).unwrap());
+    assert_eq!(
+        list(
+            ResourceKind::Workloads,
+            &dumps,
+            datetime!(2026-01-01 06:00 UTC)
+        )
+        .entries
+        .len(),
+        1
+    );
+}

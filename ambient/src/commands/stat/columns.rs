@@ -6,13 +6,8 @@ use crate::traffic::Stats;
 
 pub(crate) const RATES: [&str; 2] = ["SUCCESS", "RPS"];
 pub(crate) const LATENCIES: [&str; 3] = ["LATENCY_P50", "LATENCY_P95", "LATENCY_P99"];
-pub(crate) const CONNECTIONS: [&str; 2] = ["TCP_CONN", "DENIED"];
-pub(crate) const WIDE: [&str; 4] = [
-    "TCP_OPENED",
-    "TCP_FAILED",
-    "READ_BYTES/SEC",
-    "WRITE_BYTES/SEC",
-];
+pub(crate) const CONNECTIONS: [&str; 4] = ["TCP_CONN", "DENIED", "TCP_OPENED", "TCP_FAILED"];
+pub(crate) const WIDE: [&str; 2] = ["READ_BYTES/SEC", "WRITE_BYTES/SEC"];
 
 pub(crate) fn or_dash(cell: Option<impl ToString>) -> String {
     cell.map_or_else(|| "-".to_owned(), |cell| cell.to_string())
@@ -46,23 +41,24 @@ pub(crate) fn latencies(stats: &Stats) -> [String; 3] {
     })
 }
 
-pub(crate) fn connections(stats: &Stats) -> [String; 2] {
+pub(crate) fn connections(stats: &Stats) -> [String; 4] {
     let denied = (*stats != Stats::default()).then(|| stats.denied());
-    [stats.tcp.map(|tcp| tcp.open), denied].map(or_dash)
+    let tcp = stats.tcp;
+    [
+        tcp.map(|tcp| tcp.open),
+        denied,
+        tcp.map(|tcp| tcp.opened),
+        tcp.map(|tcp| tcp.failed),
+    ]
+    .map(or_dash)
 }
 
-pub(crate) fn wide(stats: &Stats) -> [String; 4] {
-    let cells = stats.tcp.map(|tcp| {
-        let rate = |per_second: f64| format!("{per_second:.1}B/s");
-        let (read, written) = (rate(tcp.read.per_second), rate(tcp.written.per_second));
-        [
-            tcp.opened.to_string(),
-            tcp.failed.to_string(),
-            read,
-            written,
-        ]
-    });
-    cells.unwrap_or_else(|| WIDE.map(|_| "-".to_owned()))
+pub(crate) fn wide(stats: &Stats) -> [String; 2] {
+    let bytes = [
+        stats.tcp.map(|tcp| tcp.read),
+        stats.tcp.map(|tcp| tcp.written),
+    ];
+    bytes.map(|bytes| or_dash(bytes.map(|bytes| format!("{:.1}B/s", bytes.per_second))))
 }
 
 /// Explains the dashes of traffic that only ztunnels have seen.

@@ -1,39 +1,32 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Samples all proxies at the start and the end of a window, for `stat` and `edges`.
 
-use std::process::{Command, ExitCode};
+use std::process::Command;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use clap::{Args, ValueEnum};
+use clap::Args;
 use serde_json::{Value, json};
 
 use crate::client::admin::{AdminRequest, Error};
 use crate::client::concurrently;
-use crate::client::kubectl::name;
 use crate::client::proxies::{Proxies, Proxy, ProxyKind};
 use crate::client::ztunnels::CONFIG_DUMP;
-use crate::output::{pretty_json, report_error};
+use crate::commands::Scope;
+use crate::names::Names;
+use crate::output::{Format, report_error};
 use crate::traffic::{
-    Filter, Grouping, Inventory, Name, Reporter, Sample, Selector, Snapshot, Traffic,
+    Filter, Grouping, Inventory, Name, Reporter, Resource, Sample, Selector, Snapshot, Traffic,
 };
 
 /// The path that Envoy serves too.
 const METRICS: AdminRequest<'_> = AdminRequest::Get("/stats/prometheus");
 const MAX_WINDOW: Duration = Duration::from_secs(600);
 
-#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
-pub(crate) enum Format {
-    Table,
-    Wide,
-    Json,
-}
-
 #[derive(Debug, Args)]
 pub(crate) struct MeasureArgs {
-    /// Only list this namespace
-    #[arg(short, long, value_parser = name)]
-    namespace: Option<String>,
+    #[command(flatten)]
+    scope: Scope,
     /// Only count traffic from ns/NAME, deploy/NAME or deploy/NAMESPACE/NAME
     #[arg(long, value_name = "KIND/NAME", value_parser = source)]
     from: Option<Selector>,
@@ -87,21 +80,38 @@ pub(crate) struct Measurement {
 impl MeasureArgs {
     pub(crate) fn filter(&self) -> Filter {
         let qualified = |selector: &Selector| Selector {
-            namespace: selector.namespace.clone().or(self.namespace.clone()),
+            namespace: selector.namespace.clone().or(self.scope.namespace.clone()),
             ..selector.clone()
         };
         Filter {
-            namespace: self.namespace.clone(),
+            namespace: self.scope.namespace.clone(),
             name: None,
             from: self.from.as_ref().map(qualified),
             to: self.to.as_ref().map(qualified),
         }
     }
 
+    /// Fails if the filter has a misspelt name. Call it only for an empty result: traffic may be of a workload that is gone.
+    pub(crate) fn check_names(
+        &self,
+        filter: &Filter,
+        listed: Option<&Selector>,
+    ) -> Result<(), Error> {
+        let selectors = [listed, filter.from.as_ref(), filter.to.as_ref()]
+            .into_iter()
+            .flatten();
+        let namespace = filter.namespace.as_deref().map(Resource::namespace);
+        let names = Names::read(&self.proxies);
+        selectors
+            .filter_map(Selector::resource)
+            .chain(namespace)
+            .try_for_each(|resource| names.check(&resource))
+    }
+
     /// # Errors
     /// No proxy can be read, or the command cannot start.
     pub(crate) fn measure(&self) -> Result<Measurement, Error> {
-        let discovery = self.proxies.discover(self.namespace.as_deref())?;
+        let discovery = self.proxies.discover(self.scope.namespace.as_deref())?;
         let (mut proxies, mut errors) = (discovery.proxies, discovery.errors);
         let mut read = |errors: &mut Vec<Error>| {
             let (snapshot, failures) = sample(&proxies);
@@ -150,26 +160,19 @@ impl MeasureArgs {
 
 impl Measurement {
     /// The JSON output, with `entries` under `key`.
-    pub(crate) fn json(&self, key: &str, entries: Value) -> String {
+    pub(crate) fn json(&self, key: &str, entries: Value) -> Value {
         let proxy = |proxy: &Arc<Proxy>| {
             let window = self.traffic.windows.get(&proxy.name());
             let seconds = window.map(Duration::as_secs_f64);
             json!({"kind": proxy.kind.as_str(), "name": proxy.name(), "windowSeconds": seconds})
         };
         let error = |error: &Error| json!({"target": error.target, "cause": error.cause});
-        let output = json!({
+        json!({
             "windowSeconds": self.traffic.window.as_secs_f64(),
             "proxies": self.proxies.iter().map(proxy).collect::<Value>(),
             "errors": self.errors.iter().map(error).collect::<Value>(),
             key: entries,
-        });
-        pretty_json(&output)
-    }
-
-    /// Prints the errors and returns the exit status.
-    pub(crate) fn report_errors(&self) -> ExitCode {
-        let errors = self.errors.iter();
-        errors.fold(ExitCode::SUCCESS, |_, error| report_error(error))
+        })
     }
 }
 

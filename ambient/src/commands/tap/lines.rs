@@ -102,7 +102,13 @@ pub(super) fn format(event: &Event, number: u64, detail: Detail<'_>) -> String {
     if let Some(change) = &event.event {
         let direction = event.direction.clone().unwrap_or_default().to_string();
         return Line(format!("tcp {change}"))
-            .field("proxy", direction.trim_end_matches("bound"))
+            .field(
+                "proxy",
+                event
+                    .proxy
+                    .as_deref()
+                    .unwrap_or(direction.trim_end_matches("bound")),
+            )
             .peers(event)
             .names(event, detail)
             .optional("duration", microseconds(event.milliseconds))

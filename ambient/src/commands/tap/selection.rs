@@ -1,25 +1,22 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The arguments that `tap` and `top` share, and the queries that they become. The proxies do the filtering.
 
-use std::collections::BTreeSet;
 use std::time::Duration;
 
-use admin_api::mesh::Mesh;
 use clap::{Args, ValueEnum};
 
 use crate::client::admin::Error;
-use crate::client::kubectl::name;
-use crate::client::proxies::{Proxies, ProxyKind};
-use crate::client::ztunnels::CONFIG_DUMP;
+use crate::client::proxies::Proxies;
+use crate::commands::{Scope, duration};
+use crate::names::Names;
 use crate::traffic::{Kind, Resource};
 
 #[derive(Debug, Args)]
 pub(crate) struct Selection {
     /// Only traffic from or to ns/NAME, deploy/NAME, pod/NAME or svc/NAME. Default: the namespace if one is given, else the whole mesh
     resource: Option<Resource>,
-    /// The namespace of the resources; KIND/NAMESPACE/NAME overrides it. Default: the one that has the name
-    #[arg(short, long, value_parser = name)]
-    pub(super) namespace: Option<String>,
+    #[command(flatten)]
+    pub(super) scope: Scope,
     /// Only traffic to this resource
     #[arg(long, value_name = "RESOURCE")]
     to: Option<Resource>,
@@ -61,78 +58,50 @@ pub(crate) struct StreamOptions {
     pub(crate) with_headers: bool,
 }
 
-/// The admin paths of the streams; `None` for a kind that is not selected.
+/// The admin paths of the streams.
 #[derive(Debug, PartialEq, Eq)]
 pub(super) struct Queries {
-    pub(super) requests: Option<String>,
-    pub(super) connections: Option<String>,
+    /// Of waypoints and gateways.
+    pub(super) gateways: String,
+    /// `None` if only requests are selected.
+    pub(super) ztunnels: Option<String>,
+    pub(super) has_requests: bool,
     /// The selected peers, for the user.
     pub(super) description: String,
-    /// The same as `namespace/NAME` or `KIND/NAMESPACE/NAME`.
-    pub(super) selectors: Vec<String>,
 }
 
 impl Selection {
-    /// The resources whose namespace no argument gives.
-    fn unqualified(&mut self) -> impl Iterator<Item = &mut Resource> {
-        let has_default = self.namespace.is_some();
-        let resources = [&mut self.resource, &mut self.from, &mut self.to]
-            .into_iter()
-            .flatten();
-        resources.filter(move |resource| {
-            !has_default && resource.kind != Kind::Namespace && resource.namespace.is_none()
-        })
-    }
-
-    /// Looks for names without a namespace in all namespaces, if a ztunnel can be read.
-    ///
     /// # Errors
-    /// No proxy is found, or several namespaces have such a name.
-    pub(super) fn find_namespaces(&mut self) -> Result<(), Error> {
-        if self.unqualified().next().is_none() {
+    /// A name is misspelt, or several namespaces have it.
+    pub(super) fn resolve_names(&mut self) -> Result<(), Error> {
+        if self.scope.namespace.is_none()
+            && [&self.resource, &self.from, &self.to]
+                .iter()
+                .all(|resource| resource.is_none())
+        {
             return Ok(());
         }
-        let proxies = self.proxies.discover(None)?.proxies;
-        let mut ztunnels = proxies
-            .iter()
-            .filter(|proxy| proxy.kind == ProxyKind::Ztunnel);
-        let dump = ztunnels.find_map(|proxy| proxy.admin().json(CONFIG_DUMP).ok());
-        self.qualify(&dump.unwrap_or_default())
+        self.qualify(&Names::read(&self.proxies))
     }
 
-    fn qualify(&mut self, mesh: &Mesh) -> Result<(), Error> {
-        for resource in self.unqualified() {
-            let name = &resource.name;
-            let workloads = mesh.workloads.iter();
-            let mut namespaces: BTreeSet<String> = match resource.kind {
-                Kind::Service => mesh
-                    .services
-                    .iter()
-                    .filter(|service| service.name == *name)
-                    .map(|service| service.namespace.clone())
-                    .collect(),
-                Kind::Pod => workloads
-                    .filter(|pod| pod.name == *name)
-                    .map(|pod| pod.namespace.clone())
-                    .collect(),
-                Kind::Workload | Kind::Namespace => workloads
-                    .filter(|pod| pod.workload_name == *name)
-                    .map(|pod| pod.namespace.clone())
-                    .collect(),
-            };
-
-            if namespaces.len() > 1 {
-                let namespaces = Vec::from_iter(namespaces).join(", ");
-                return Err(Error {
-                    target: format!("{}/{}", resource.kind.as_str(), resource.name),
-                    cause: format!(
-                        "it is in the namespaces {namespaces}; choose one with --namespace"
-                    ),
-                });
+    /// Gives each name the namespace of the option, or else the one that has it.
+    fn qualify(&mut self, names: &Names) -> Result<(), Error> {
+        for resource in [&mut self.resource, &mut self.from, &mut self.to]
+            .into_iter()
+            .flatten()
+        {
+            if resource.kind != Kind::Namespace && resource.namespace.is_none() {
+                resource.namespace = match &self.scope.namespace {
+                    Some(namespace) => Some(namespace.clone()),
+                    None => names.namespace_of(resource.kind, &resource.name)?,
+                };
             }
-            resource.namespace = namespaces.pop_first();
+            names.check(resource)?;
         }
-        Ok(())
+        self.scope
+            .namespace
+            .iter()
+            .try_for_each(|namespace| names.check(&Resource::namespace(namespace)))
     }
 
     /// # Errors
@@ -144,7 +113,6 @@ impl Selection {
             _ => format!(" {key} {selector}"),
         });
         let description = description.collect();
-        let selectors = common.iter().map(|(_, name)| name.clone()).collect();
         common.push(("follow", "true".to_owned()));
         common.push(("max_rps", options.max_rps.to_string()));
         let filters = [
@@ -170,17 +138,25 @@ impl Selection {
         if options.with_headers {
             of_requests.push(("headers", "true".to_owned()));
         }
-        let query = |kind, path: &str, own: &[(&str, String)]| {
+        match only {
+            None => of_requests.push(("connections", "true".to_owned())),
+            Some(TrafficKind::Connections) => of_requests.push(("connections", "only".to_owned())),
+            Some(TrafficKind::Requests) => {}
+        }
+
+        let query = |path: &str, own: &[(&str, String)]| {
             let mut query = form_urlencoded::Serializer::new(String::new());
-            let query = query.extend_pairs(common.iter().chain(own)).finish();
-            let is_selected = only.is_none_or(|only| only == kind);
-            is_selected.then(|| format!("{path}?{query}"))
+            format!(
+                "{path}?{}",
+                query.extend_pairs(common.iter().chain(own)).finish()
+            )
         };
         Ok(Queries {
-            requests: query(TrafficKind::Requests, "/debug/requests", &of_requests),
-            connections: query(TrafficKind::Connections, "/debug/connections", &[]),
+            gateways: query("/debug/requests", &of_requests),
+            ztunnels: (only != Some(TrafficKind::Requests))
+                .then(|| query("/debug/connections", &[])),
+            has_requests: only != Some(TrafficKind::Connections),
             description,
-            selectors,
         })
     }
 
@@ -221,14 +197,14 @@ impl Selection {
             };
             selectors.push((key, selector));
         }
-        if let (None, Some(namespace)) = (&self.resource, &self.namespace) {
+        if let (None, Some(namespace)) = (&self.resource, &self.scope.namespace) {
             selectors.insert(0, ("resource", format!("namespace/{namespace}")));
         }
         Ok(selectors)
     }
 
     fn default_namespace(&self) -> Result<String, Error> {
-        match (&self.namespace, &self.resource) {
+        match (&self.scope.namespace, &self.resource) {
             (Some(namespace), _) => Ok(namespace.clone()),
             (None, Some(resource)) if resource.kind == Kind::Namespace => Ok(resource.name.clone()),
             _ if self.proxies.uses_cluster() => self.proxies.ztunnels.cluster.namespace(),
@@ -239,25 +215,11 @@ impl Selection {
 
 fn status(text: &str) -> Result<String, String> {
     match text.as_bytes() {
-        [b'0'] | [b'1'..=b'9', b'0'..=b'9', b'0'..=b'9'] | [b'1'..=b'9', b'x', b'x'] => {
+        [b'0'] | [b'1'..=b'9', b'0'..=b'9', b'0'..=b'9'] | [b'1'..=b'5', b'x', b'x'] => {
             Ok(text.to_owned())
         }
         _ => Err("expected a status such as 404 or 5xx".to_owned()),
     }
-}
-
-fn duration(text: &str) -> Result<Duration, String> {
-    let (number, unit) = text.split_at(text.find(char::is_alphabetic).unwrap_or(text.len()));
-    let unit = match unit {
-        "ms" => Some(Duration::from_millis(1)),
-        "" | "s" => Some(Duration::from_secs(1)),
-        "m" => Some(Duration::from_secs(60)),
-        "h" => Some(Duration::from_secs(3600)),
-        _ => None,
-    };
-    let number = number.parse::<u32>().ok().filter(|number| *number > 0);
-    let duration = unit.zip(number).map(|(unit, number)| unit * number);
-    duration.ok_or_else(|| "expected a time such as 30s or 5m".to_owned())
 }
 
 #[cfg(test)]
@@ -316,7 +278,7 @@ mod tests {
             "services": [{"namespace": "shop", "name": "web"}],
             "workloads": [{"namespace": "a", "workloadName": "web"}, {"namespace": "b", "workloadName": "web"}],
         });
-        let dump = crate::json::typed(dump);
+        let dump = Names::of(&crate::json::typed(dump));
         let selector = |line: &str| {
             let mut selection = Command::parse_from(line.split(' ')).selection;
             selection.qualify(&dump).map_err(|error| error.cause)?;
@@ -335,14 +297,14 @@ mod tests {
     fn a_request_filter_is_encoded_and_excludes_connections() {
         let filtered = queries("--path /a&b=c --status 5xx").unwrap();
         assert_eq!(
-            filtered.requests.unwrap(),
+            filtered.gateways,
             "/debug/requests?follow=true&max_rps=5&path=%2Fa%26b%3Dc&status=5xx&headers=true"
         );
-        assert_eq!(filtered.connections, None);
+        assert_eq!(filtered.ztunnels, None);
         let connections = queries("ns/a --only connections").unwrap();
-        assert_eq!(connections.requests, None);
+        assert!(connections.gateways.ends_with("&connections=only"));
         assert_eq!(
-            connections.connections.unwrap(),
+            connections.ztunnels.unwrap(),
             "/debug/connections?resource=namespace%2Fa&follow=true&max_rps=5"
         );
     }
@@ -353,6 +315,7 @@ mod tests {
             ("secret/shop/web", "expected ns/NAME"),
             ("pod/", "a name may only"),
             ("--status often", "404 or 5xx"),
+            ("--status 6xx", "404 or 5xx"),
             ("--duration 0s", "30s or 5m"),
             (
                 "svc/web --to ns/a",

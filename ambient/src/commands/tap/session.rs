@@ -20,9 +20,9 @@ use serde::Deserialize as _;
 use serde_json::Value;
 use tokio::signal::unix::{SignalKind, signal};
 
-use super::missing;
 use super::selection::{Queries, Selection, StreamOptions};
 use crate::client::admin::{AdminRequest, Error};
+use crate::client::port::Lines;
 use crate::client::proxies::{Proxy, ProxyKind};
 use crate::client::response::Response as _;
 use crate::json::Verbatim;
@@ -78,15 +78,16 @@ impl Session {
     /// # Errors
     /// The selection is invalid, or no proxy reports the selected traffic.
     pub(crate) fn start(mut selection: Selection, options: StreamOptions) -> Result<Self, Error> {
-        selection.find_namespaces()?;
+        selection.resolve_names()?;
         let queries = selection.queries(options)?;
-        let mut found = selection.proxies.discover(selection.namespace.as_deref())?;
-        let warnings = missing::warnings(&queries.selectors, &found.proxies);
+        let mut found = selection
+            .proxies
+            .discover(selection.scope.namespace.as_deref())?;
         (found.proxies).retain(|proxy| path_for(proxy, &queries).is_some());
         let mut notes: VecDeque<_> = found.errors.iter().map(Error::to_string).collect();
         let needs_waypoint = "requests are visible only where they pass a waypoint or gateway";
         if found.proxies.is_empty() {
-            notes.push_back(match queries.connections {
+            notes.push_back(match queries.ztunnels {
                 Some(_) => "no ztunnel was found".to_owned(),
                 None => format!("{needs_waypoint}, and none was found"),
             });
@@ -95,8 +96,7 @@ impl Session {
                 cause: Vec::from(notes).join("; "),
             });
         }
-        notes.extend(warnings);
-        notes.extend(queries.requests.as_ref().map(|_| needs_waypoint.to_owned()));
+        notes.extend(queries.has_requests.then(|| needs_waypoint.to_owned()));
         let (sender, messages) = mpsc::sync_channel(QUEUE_EVENTS);
         forward_signals(sender.clone()).map_err(|error| Error {
             target: "signal handler".to_owned(),
@@ -232,8 +232,8 @@ impl Iterator for Session {
 
 fn path_for<'q>(proxy: &Proxy, queries: &'q Queries) -> Option<&'q String> {
     match proxy.kind {
-        ProxyKind::Ztunnel => queries.connections.as_ref(),
-        ProxyKind::Waypoint | ProxyKind::Gateway => queries.requests.as_ref(),
+        ProxyKind::Ztunnel => queries.ztunnels.as_ref(),
+        ProxyKind::Waypoint | ProxyKind::Gateway => Some(&queries.gateways),
     }
 }
 
@@ -257,7 +257,10 @@ fn supervise(
         }
         thread::park_timeout(DISCOVERY_INTERVAL);
         // The open streams do not depend on the discovery, and the known proxies are retried without it.
-        if let Ok(found) = selection.proxies.discover(selection.namespace.as_deref()) {
+        if let Ok(found) = selection
+            .proxies
+            .discover(selection.scope.namespace.as_deref())
+        {
             proxies = found.proxies;
         }
     }
@@ -268,7 +271,7 @@ fn read(proxy: &Arc<Proxy>, path: &str, sender: &SyncSender<Message>) -> Option<
     let send = |message| sender.send(message).ok();
     let fail = |cause| send(Message::Failed(Arc::clone(proxy), cause));
     loop {
-        let lines = match proxy.admin().lines(path) {
+        let lines = match open(proxy, path) {
             Ok(lines) => lines,
             Err(error) => return fail(explain_failure(error)),
         };
@@ -299,6 +302,20 @@ fn read(proxy: &Arc<Proxy>, path: &str, sender: &SyncSender<Message>) -> Option<
         send(Message::Ended(Arc::clone(proxy)))?;
         thread::park_timeout(RECONNECT_DELAY);
     }
+}
+
+/// An older waypoint or gateway reports no connections. It is asked for its requests, or for those of a method that none has.
+pub(crate) fn open(proxy: &Proxy, path: &str) -> Result<Lines, Error> {
+    proxy.admin().lines(path).or_else(|error| {
+        match path
+            .rsplit_once("&connections=")
+            .filter(|_| error.cause.contains("unknown parameter"))
+        {
+            Some((rest, "only")) => proxy.admin().lines(&format!("{rest}&method=NONE")),
+            Some((rest, _)) => proxy.admin().lines(rest),
+            None => Err(error),
+        }
+    })
 }
 
 fn explain_failure(Error { cause, .. }: Error) -> String {

@@ -3,7 +3,7 @@
 //!
 //! Several proxies report the same traffic, and each request or connection is counted once:
 //!
-//! - What goes to a waypoint is counted there, as requests, unless it fails on the way.
+//! - What goes to a waypoint is counted there, unless it fails on the way.
 //! - Any other connection is counted by the client's ztunnel, or by the server's if the client is outside the mesh.
 
 use std::cmp::{Ordering, Reverse};
@@ -14,14 +14,14 @@ use clap::ValueEnum;
 use serde_json::{Value, json};
 
 use crate::commands::tap::lines::peer_name;
-use crate::traffic::{DENIAL_FLAGS, GRPC_FAILURES};
+use crate::traffic::{GRPC_FAILURES, is_denial, refusal_status};
 
 /// At this many rows, the half with the lowest counts is merged into [`OTHER`].
 const MAX_ROWS: usize = 1000;
 const MAX_CELL_CHARS: usize = 200;
 const OTHER: &str = "(other)";
 
-pub(super) const HEADINGS: [&str; 9] = [
+pub(super) const HEADINGS: [&str; 10] = [
     "SOURCE",
     "DESTINATION",
     "METHOD",
@@ -31,6 +31,7 @@ pub(super) const HEADINGS: [&str; 9] = [
     "WORST",
     "LAST",
     "SUCCESS",
+    "DENIED",
 ];
 
 /// Names ascend. Numbers descend, except for the success rate.
@@ -45,6 +46,7 @@ pub(super) enum Sort {
     Worst,
     Last,
     Success,
+    Denied,
 }
 
 /// A connection has the method `TCP` and no path.
@@ -64,6 +66,8 @@ struct Totals {
     failed: u64,
     /// Denied requests, which are neither successes nor failures.
     denied: u64,
+    /// They count as failed too.
+    denied_connections: u64,
     best: Option<f64>,
     worst: Option<f64>,
     last: Option<f64>,
@@ -75,6 +79,7 @@ impl Totals {
         self.ended += other.ended;
         self.failed += other.failed;
         self.denied += other.denied;
+        self.denied_connections += other.denied_connections;
         self.best = self.best.into_iter().chain(other.best).reduce(f64::min);
         self.worst = self.worst.into_iter().chain(other.worst).reduce(f64::max);
         self.last = other.last.or(self.last);
@@ -83,6 +88,10 @@ impl Totals {
     /// A connection may have been opened before the command started, or may still be open.
     fn count(&self) -> u64 {
         self.opened.max(self.ended)
+    }
+
+    fn denials(&self) -> u64 {
+        self.denied + self.denied_connections
     }
 
     fn success_rate(&self) -> Option<f64> {
@@ -154,6 +163,7 @@ impl Rows {
             Sort::Method => a.method.cmp(&b.method),
             Sort::Path => a.path.cmp(&b.path),
             Sort::Count => y.count().cmp(&x.count()),
+            Sort::Denied => y.denials().cmp(&x.denials()),
             Sort::Best => descending(x.best, y.best),
             Sort::Worst => descending(x.worst, y.worst),
             Sort::Last => descending(x.last, y.last),
@@ -181,6 +191,7 @@ impl Row<'_> {
         cells.push(totals.count().to_string());
         cells.extend([totals.best, totals.worst, totals.last].map(time));
         cells.push(rate.unwrap_or_else(|| "-".to_owned()));
+        cells.push(totals.denials().to_string());
         cells
     }
 
@@ -189,21 +200,29 @@ impl Row<'_> {
         json!({
             "source": key.source, "destination": key.destination, "method": key.method, "path": key.path,
             "count": totals.count(), "failures": totals.failed, "deniedRequests": totals.denied,
-            "successRate": totals.success_rate(),
+            "deniedConnections": totals.denied_connections, "successRate": totals.success_rate(),
             "bestMs": totals.best, "worstMs": totals.worst, "lastMs": totals.last,
         })
     }
 }
 
+/// Whether this event stands for its traffic, among those of all proxies.
+pub(crate) fn is_counted(event: &Event) -> bool {
+    classify(event).is_some()
+}
+
 /// The row of an event and what it adds, or `None` if another proxy's event counts instead.
 fn classify(event: &Event) -> Option<(Key, Totals)> {
     let change = event.event.as_ref();
-    let is_denied = change.is_none() && DENIAL_FLAGS.contains(&&*event.flags);
+    let is_denied = change.is_none() && is_denial(&event.flags, event.status);
     let has_failed = match change {
         Some(change) => matches!(change, ConnectionChange::Denied | ConnectionChange::Failed),
         None => !is_denied && is_failed_request(event),
     };
-    let failed_on_the_way = (has_failed || is_denied) && event.error.is_some();
+    let refusal = change.and(event.error.as_deref()).and_then(refusal_status);
+    // A waypoint reports the connections that it denies or has no endpoint for.
+    let failed_on_the_way =
+        (has_failed || is_denied) && event.error.is_some() && !matches!(refusal, Some(403 | 503));
     let is_from_mesh = event.direction == Some(Direction::Inbound) && event.tls != Tls::None;
     if is_from_mesh || (event.peers.via_waypoint && !failed_on_the_way) {
         return None;
@@ -239,6 +258,9 @@ fn classify(event: &Event) -> Option<(Key, Totals)> {
         ended: u64::from(!is_opening),
         failed: u64::from(has_failed),
         denied: u64::from(is_denied),
+        denied_connections: u64::from(
+            change == Some(&ConnectionChange::Denied) || refusal == Some(401),
+        ),
         best: time,
         worst: time,
         last: time,
@@ -279,8 +301,8 @@ mod tests {
             request("/b", 404, 3.0),
             request("/a", 200, 1500.0),
         ];
-        let a = "shop/client web.shop GET /a 1 1.5s 1.5s 1.5s 100.00%";
-        let b = "shop/client web.shop GET /b 3 250µs 40ms 3ms 66.67%";
+        let a = "shop/client web.shop GET /a 1 1.5s 1.5s 1.5s 100.00% 0";
+        let b = "shop/client web.shop GET /b 3 250µs 40ms 3ms 66.67% 0";
         assert_eq!(table(&events, Sort::Count), [b, a]);
         assert_eq!(table(&events, Sort::Success), [b, a]);
         assert_eq!(table(&events, Sort::Worst), [a, b]);
@@ -293,10 +315,10 @@ mod tests {
         events[0]["flags"] = json!("UAEX");
         events[1]["flags"] = json!("DENY");
         events[1]["grpcStatus"] = json!(7);
-        let row = "shop/client web.shop GET / 2 1ms 1ms 1ms -";
+        let row = "shop/client web.shop GET / 2 1ms 1ms 1ms - 2";
         assert_eq!(table(&events, Sort::Count), [row]);
         events.extend([200, 200, 200, 500].map(|status| request("/", status, 1.0)));
-        let row = "shop/client web.shop GET / 6 1ms 1ms 1ms 75.00%";
+        let row = "shop/client web.shop GET / 6 1ms 1ms 1ms 75.00% 2";
         assert_eq!(table(&events, Sort::Count), [row]);
     }
 
@@ -317,8 +339,8 @@ mod tests {
         }
         events.push(event("opened", "inbound", "none", "[fd00::1]:1"));
         let expected = [
-            "10.0.0.1 10.0.0.2:80 TCP - 2 5ms 5ms 5ms 50.00%",
-            "[fd00::1] 10.0.0.2:80 TCP - 1 - - - -",
+            "10.0.0.1 10.0.0.2:80 TCP - 2 5ms 5ms 5ms 50.00% 0",
+            "[fd00::1] 10.0.0.2:80 TCP - 1 - - - - 0",
         ];
         assert_eq!(table(&events, Sort::Count), expected);
     }

@@ -12,8 +12,7 @@ use http::{Request, header};
 use l7_rules::rate_limit::BucketStore;
 use l7_rules::route::RouteRequest;
 use l7_rules::route::inbound::{Filtered, InboundPolicy, InboundVerdict};
-use mesh::balance::{self, PortRule};
-use mesh::{Connection, DenyReason, Endpoint, NamespacedHostname, PolicyName, Workload};
+use mesh::{Connection, DenyReason, Endpoint, PolicyName, Workload};
 use proto::LINKERD_POLICY_PREFIX;
 use spiffe::SpiffeId;
 
@@ -21,7 +20,7 @@ use crate::endpoints::ResolvedEndpoint;
 use crate::failure::Failure;
 use crate::local::LocalInfo;
 use crate::policy::ConnectionAttrs;
-use crate::policy::request_rules::{Credentials, EndpointRules};
+use crate::policy::request_rules::EndpointRules;
 use crate::state::XdsState;
 
 /// On whose behalf traffic is sent to an endpoint.
@@ -230,46 +229,6 @@ impl InboundCaller<'_> {
         }
         Ok(audited)
     }
-}
-
-/// For `explain`: authorizes a request, or an opaque connection, at every endpoint of a service port. Returns a policy
-/// that allows it only because it is in audit mode, if any.
-///
-/// # Errors
-/// The first endpoint's denial.
-pub fn check_service(
-    xds: &XdsState,
-    (service, port): (&NamespacedHostname, u16),
-    caller: &ConnectionAttrs,
-    request: Option<&RouteRequest<'_>>,
-) -> Result<Option<PolicyName>, Failure> {
-    let Some(service) = xds.mesh.service(&service.namespace, &service.hostname) else {
-        return Ok(None);
-    };
-    let mut audited = None;
-    for workload in xds.mesh.endpoints(service) {
-        if let Some(port) = balance::target_port(service, workload, port, PortRule::Defined) {
-            let to = Endpoint {
-                workload: workload.uid.clone(),
-                port,
-            };
-            let caller = InboundCaller::from(caller);
-            audited = caller.decide(xds, &to, request)?.or(audited);
-
-            match (EndpointRules::find(xds, workload, port), request) {
-                (None, _) => {}
-                (Some(rules), None) => rules.check_connection(caller)?,
-                (Some(rules), Some(request)) => {
-                    let credentials = Credentials {
-                        claims: request.claims.cloned().map(Arc::new),
-                        remote_ip: Some(caller.ip),
-                    };
-                    rules.check_request(caller, &credentials, request)?;
-                }
-            }
-        }
-    }
-    Ok(audited)
 }
 
 /// The request as the endpoint will see it.

@@ -69,12 +69,9 @@ impl RequestContext<'_> {
             }
             return Ok(());
         }
-        let reason = decision.verdict.to_string();
-        let failure = Failure::Denied(reason.as_str().into());
-        proxy
-            .recorder
-            .push_recent_failure(self.record.conn(), &failure);
-        Err(LocalReply::denied(reason))
+        Err(LocalReply::denied(
+            policies.denial_reason(&decision.verdict),
+        ))
     }
 }
 

@@ -201,17 +201,12 @@ impl Forwarder<'_> {
                 if let Some(upload) = &upload {
                     self.deadlines.restart(upload.active_until(now));
                 }
-                if let Err(AttemptError { failure, .. }) = &result {
-                    let recorder = &self.proxy.recorder;
-                    match failure {
-                        Failure::RateLimited(limit) => {
-                            recorder.record_rate_limited(record.conn(), failure, limit);
-                        }
-                        _ if failure.is_forbidden() => {
-                            recorder.push_recent_failure(record.conn(), failure);
-                        }
-                        _ => {}
-                    }
+                if let Err(AttemptError {
+                    failure: Failure::RateLimited(limit),
+                    ..
+                }) = &result
+                {
+                    self.proxy.recorder.count_rate_limited(limit);
                 }
                 let outcome = match &result {
                     Ok((response, _)) => AttemptOutcome::Status(response.status().as_u16()),
@@ -562,7 +557,7 @@ impl Forwarder<'_> {
         Ok((chosen, endpoint_guard))
     }
 
-    fn pick_untried(&self, tried: &[Endpoint]) -> Result<PickedEndpoint, Failure> {
+    pub(super) fn pick_untried(&self, tried: &[Endpoint]) -> Result<PickedEndpoint, Failure> {
         let proxy = self.proxy;
         let client = matches!(self.origin, Origin::Client(_)).then_some(self.peer);
         let input = PickInput {

@@ -218,13 +218,9 @@ fn check_address(
     let settings = proxy.state.read().settings.clone();
     let address = settings
         .and_then(|settings| settings.remote_ip(peer.addr.ip(), None, &request.head.headers));
-    policies.check_address(address).map_err(|denial| {
-        let failure = Failure::Denied(denial.to_string().into());
-        proxy
-            .recorder
-            .push_recent_failure(&downstream.info, &failure);
-        failure.into()
-    })
+    policies
+        .check_address(address)
+        .map_err(|denial| LocalReply::denied(denial.to_string()))
 }
 
 /// A body of unknown length is forwarded until it exceeds the limit. The backend then sees it break off.

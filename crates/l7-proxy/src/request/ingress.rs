@@ -128,12 +128,7 @@ pub(super) fn find_route(
         Routing::NoRoute => Err(LocalReply::route_error(RouteError::NoRoute)),
         Routing::SearchLimit => Err(LocalReply::route_error(RouteError::SearchLimit)),
         Routing::HttpsRedirect => Err(https_redirect(&request.uri)?),
-        Routing::Misdirected => {
-            let failure = Failure::Misdirected(client.listener.name.clone());
-            let recorder = &downstream.proxy.recorder;
-            recorder.push_recent_failure(&downstream.info, &failure);
-            Err(failure.into())
-        }
+        Routing::Misdirected => Err(Failure::Misdirected(client.listener.name.clone()).into()),
     }
 }
 

@@ -136,7 +136,10 @@ fn send(
         match Box::pin(round_trip).await {
             Ok(()) => {}
             Err(failure) if failure.is_forbidden() => {
-                downstream.record_rejection(&failure);
+                downstream
+                    .proxy
+                    .recorder
+                    .record_rejection(&downstream.info, &failure);
             }
             Err(failure) => {
                 tracing::debug!(error = %failure, "mirrored request failed")

@@ -107,10 +107,7 @@ impl RequestContext<'_> {
         to: &Destination,
         request: &mut ClientRequest,
     ) -> Result<UpstreamTarget, LocalReply> {
-        let backend = self.backend(to).map_err(Failure::Denied);
-        let recorder = &self.downstream.proxy.recorder;
-        let backend = backend
-            .inspect_err(|failure| recorder.push_recent_failure(self.record.conn(), failure))?;
+        let backend = self.backend(to).map_err(Failure::Denied)?;
         self.record.hide_from_taps(backend.policies.token_names());
         let connection = self.downstream.tracked.attrs();
         let is_same_port =

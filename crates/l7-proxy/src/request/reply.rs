@@ -213,10 +213,28 @@ impl LocalReply {
         self.body = Some(page.body.clone());
     }
 
+    /// Adds it to an explanation. A redirect, or a direct response that is no error, is a call that works.
+    pub(super) fn describe(self, decision: &mut admin_api::explain::Decision) {
+        let status = self.status.as_u16();
+        decision.status = Some(status);
+        if status >= 400 {
+            decision.allowed = false;
+            decision.reason = self.reason;
+            return;
+        }
+        decision.destination = Some(match self.headers.get(header::LOCATION) {
+            Some(location) => format!("{status} to {}", location.to_str().unwrap_or("?")),
+            None => self.reason,
+        });
+    }
+
     /// Builds the response, and records its flag and reason.
     pub(crate) fn into_response(self, record: &mut RequestRecord) -> Response<AnyBody> {
         let (status, flag, reason, body) = (self.status, self.flag, self.reason, self.body);
         record.set_response_flag(flag, reason.clone());
+        if flag.is_listed() || status == StatusCode::MISDIRECTED_REQUEST {
+            record.push_recent_failure(flag, &reason);
+        }
         let mut response = Response::new(());
         *response.headers_mut() = *self.headers;
         #[cfg(feature = "wasm")]

@@ -25,6 +25,16 @@ pub struct DecisionLog {
     pub audit: Option<Box<str>>,
 }
 
+impl DecisionLog {
+    /// Adds it to an explanation.
+    pub(crate) fn describe(&self, decision: &mut admin_api::explain::Decision) {
+        if let Some(policy) = &self.policy {
+            decision.reason.clone_from(policy);
+        }
+        decision.dry_run.clone_from(&self.dry_run);
+    }
+}
+
 pub(super) const FAMILY: (&str, &str) = (
     "culvert_authorization_decisions_total",
     "Authorization decisions, enforced and dry-run, by policy and rule",

@@ -5,22 +5,33 @@ use std::net::SocketAddr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
 pub use admin_api::waypoint::Failure as FailureEntry;
+use admin_api::waypoint::FailureDetails;
 
-use crate::failure::Failure;
+use super::ConnectionInfo;
+use crate::failure::Flag;
 
-pub(super) fn new(
-    source: SocketAddr,
-    identity: Option<&str>,
-    destination: Option<&str>,
-    failure: &Failure,
-) -> FailureEntry {
+/// For a client of which only the address is known.
+pub(super) fn anonymous(source: SocketAddr, flag: Flag, reason: String) -> FailureEntry {
     let since_epoch = SystemTime::now().duration_since(UNIX_EPOCH);
     FailureEntry {
         unix_milliseconds: since_epoch.unwrap_or_default().as_millis(),
         source,
-        identity: identity.map(str::to_owned),
-        destination: destination.map(str::to_owned),
-        flag: failure.flag().as_str().into(),
-        reason: failure.to_string(),
+        identity: None,
+        destination: None,
+        details: FailureDetails::default(),
+        flag: flag.as_str().into(),
+        reason,
     }
+}
+
+pub(super) fn new(conn: &ConnectionInfo, flag: Flag, reason: String) -> FailureEntry {
+    let mut entry = anonymous(conn.source, flag, reason);
+    entry.identity = conn.principal().map(str::to_owned);
+    entry.destination = Some(conn.authority.to_string());
+    entry.details.port = conn
+        .authority
+        .rsplit(':')
+        .next()
+        .and_then(|port| port.parse().ok());
+    entry
 }

@@ -400,6 +400,10 @@ impl RequestRecord {
         self.decision = decision;
     }
 
+    pub(crate) fn decision(&self) -> &DecisionLog {
+        &self.decision
+    }
+
     /// The downstream connection's source and authority.
     pub(crate) fn conn(&self) -> &ConnectionInfo {
         &self.conn

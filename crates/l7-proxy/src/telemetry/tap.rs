@@ -61,6 +61,16 @@ pub struct RequestFilter {
     service: Option<String>,
     slower_than: Option<Duration>,
     with_headers: bool,
+    connections: Connections,
+}
+
+/// Whether a tap has the connections that are not HTTP.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq)]
+enum Connections {
+    #[default]
+    Without,
+    With,
+    Only,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -91,7 +101,8 @@ impl StatusMatch {
 }
 
 impl TapFilter for RequestFilter {
-    const KEYS: &str = "method, path, authority, status, source, service, slower_than_ms, headers";
+    const KEYS: &str =
+        "method, path, authority, status, source, service, slower_than_ms, headers, connections";
 
     fn set(&mut self, key: &str, value: &str) -> Result<(), ParamError> {
         let invalid = ParamError::InvalidValue;
@@ -107,6 +118,14 @@ impl TapFilter for RequestFilter {
                 self.slower_than = Some(Duration::from_millis(milliseconds));
             }
             "headers" => self.with_headers = value.parse().map_err(|_| invalid)?,
+            "connections" => {
+                self.connections = match value {
+                    "false" => Connections::Without,
+                    "true" => Connections::With,
+                    "only" => Connections::Only,
+                    _ => return Err(invalid),
+                }
+            }
             _ => return Err(ParamError::UnknownKey),
         }
         Ok(())
@@ -127,7 +146,13 @@ impl RequestFilter {
                 || host.is_some_and(|host| wanted.eq_ignore_ascii_case(host))
         };
 
-        (self.method.is_none() || self.method.as_deref() == event.method)
+        let excluded = if event.event.is_some() {
+            Connections::Without
+        } else {
+            Connections::Only
+        };
+        self.connections != excluded
+            && (self.method.is_none() || self.method.as_deref() == event.method)
             && self.path.as_deref().is_none_or(is_path)
             && self.authority.as_deref().is_none_or(is_authority)
             && self.status.is_none_or(is_status)

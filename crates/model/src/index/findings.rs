@@ -4,24 +4,32 @@
 //! They combine field problems, negative conditions and each component's checks, and are computed on demand.
 
 mod conditions;
+mod conflicts;
+mod gateway_paths;
+mod membership;
+mod objects;
+mod ports;
+mod rules;
 
 use std::collections::BTreeMap;
 
 use kinds::{Kind, ObjectKey};
 
+pub(super) use self::objects::ObjectChecks;
 use super::policy::targets::{selects_any, service_of_target};
 use super::routes::route::find_route;
 use super::state::State;
 use super::workloads::hosts::hostnames_of;
+use crate::finding::{Code, Finding};
 use crate::input::istio::selector::WorkloadScope;
 use crate::input::istio::target_refs::{Target, valid_keys};
 use crate::input::istio::wasm_plugin::PluginId;
-use crate::input::route::{Host, ParentKey, RouteId};
+use crate::input::route::{Host, ParentKey, Route, RouteId, Rules};
 use crate::object::{Labels, NamespacedName, Problem};
 use crate::status::Condition;
 
 /// The findings of each object that has any.
-pub type Findings = BTreeMap<ObjectKey, Vec<Problem>>;
+pub type Findings = BTreeMap<ObjectKey, Vec<Finding>>;
 
 /// The traffic that an object applies to.
 #[derive(Debug, Default, serde::Serialize)]
@@ -58,8 +66,27 @@ impl AffectedTraffic {
     }
 }
 
-pub(crate) fn add_finding(findings: &mut Findings, object: ObjectKey, problem: Problem) {
-    findings.entry(object).or_default().push(problem);
+pub(crate) fn add_finding(
+    findings: &mut Findings,
+    code: Code,
+    object: ObjectKey,
+    problem: Problem,
+) {
+    findings.entry(object).or_default().push(code.of(problem));
+}
+
+/// Adds the policy rules that cannot work.
+pub(super) fn check_rules(state: &State, findings: &mut Findings) {
+    rules::check(state, findings);
+    gateway_paths::check(state, findings);
+}
+
+/// Adds all checks that compare objects of several areas.
+pub(super) fn check_across_areas(state: &State, findings: &mut Findings) {
+    check_rules(state, findings);
+    conflicts::check(state, findings);
+    membership::check(state, findings);
+    ports::check(state, findings);
 }
 
 /// Adds the negative conditions, unless they repeat a finding.
@@ -102,7 +129,16 @@ pub(crate) fn affected_traffic(state: &State, object: &ObjectKey) -> AffectedTra
             .parents
             .iter()
             .flat_map(|parent| hostnames_of(state, &parent.object));
-        return AffectedTraffic::to_hosts(of_parents.chain(route.hosts.iter().cloned()));
+        let mut affected = AffectedTraffic::to_hosts(of_parents.chain(route.hosts.iter().cloned()));
+        affected.hosts.extend(hosts_at_gateways(
+            state,
+            &RouteId {
+                kind: object.kind,
+                name,
+            },
+            route,
+        ));
+        return affected;
     }
 
     let affected = match object.kind {
@@ -146,4 +182,19 @@ pub(crate) fn affected_traffic(state: &State, object: &ObjectKey) -> AffectedTra
         _ => None,
     };
     affected.unwrap_or(AffectedTraffic::NAMESPACE)
+}
+
+fn hosts_at_gateways(state: &State, id: &RouteId, route: &Route) -> Vec<String> {
+    if let Rules::VirtualService(rules) = &route.rules {
+        return rules
+            .gateway_hosts
+            .iter()
+            .filter(|host| &***host != "*")
+            .map(ToString::to_string)
+            .collect();
+    }
+    let attachment = state.ingress.routes.attachments().get(id);
+    attachment
+        .and_then(|attachment| attachment.hostnames.clone().ok())
+        .unwrap_or_default()
 }

@@ -15,6 +15,7 @@ use super::statuses::{Origin, StatusTarget};
 use super::unread::{UNUSABLE_AUTHORITIES, Unread};
 use super::workloads::hosts::hostnames_of;
 use super::{Index, findings, ingress, mesh_config};
+use crate::finding::{Code, Severity};
 use crate::input::gateway_api::attachment::GatewayParent;
 use crate::input::gateway_api::report::GatewayReport;
 use crate::input::istio::authorization_policy::Policy;
@@ -120,20 +121,34 @@ impl Index {
             .flat_map(|origins| self.statuses.problems(origins))
     }
 
-    /// Returns all current misconfigurations.
+    /// The current misconfigurations that are at least warnings.
     pub fn findings(&self) -> Findings {
-        let mut findings = Findings::new();
-        for (object, problem) in self
-            .statuses
-            .problems(&[Origin::Lint])
-            .chain(self.problems())
-        {
-            findings
-                .entry(object.clone())
-                .or_default()
-                .push(problem.clone());
-        }
+        self.findings_from(Severity::Warning)
+    }
 
+    /// The policy rules that cannot work, for [`Self::set_rule_findings`]. This is a full scan.
+    pub fn rule_findings(&self) -> Findings {
+        let mut findings = Findings::new();
+        findings::check_rules(&self.state, &mut findings);
+        self.checks.retain(findings, Severity::Warning)
+    }
+
+    /// The current misconfigurations of this severity or a higher one, unless their objects suppress them.
+    pub fn findings_from(&self, lowest: Severity) -> Findings {
+        const CODES: [(&[Origin], Code); 6] = [
+            (&[Origin::Translation, Origin::Fields], Code::InvalidField),
+            (&[Origin::References], Code::UnresolvedReference),
+            (&[Origin::Budget], Code::OverLimit),
+            (&[Origin::Rejection], Code::ProxyRejected),
+            (&[Origin::Allocation], Code::Conflict),
+            (&[Origin::Unmanaged], Code::NotAccepted),
+        ];
+        let mut findings = self.checks.findings(&self.state);
+        for (origins, code) in CODES {
+            for (object, problem) in self.statuses.problems(origins) {
+                findings::add_finding(&mut findings, code, object.clone(), problem.clone());
+            }
+        }
         for object in self.statuses.targets().keys() {
             let own = self.conditions(object);
             let of_parents = self
@@ -144,7 +159,8 @@ impl Index {
         }
 
         self.state.check(&mut findings);
-        findings
+        findings::check_across_areas(&self.state, &mut findings);
+        self.checks.retain(findings, lowest)
     }
 
     /// The traffic that an object applies to. Empty for a pod, or for a policy whose selector matches, because proxies

@@ -14,8 +14,6 @@ use crate::status::{self, Condition};
 /// What found a problem or a condition. Each origin replaces only its own.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
 pub(crate) enum Origin {
-    /// The object is valid, but is probably not what its author intended.
-    Lint,
     /// The translation of an object that includes others, such as a VirtualService with delegates.
     Translation,
     /// The object alone.
@@ -30,6 +28,8 @@ pub(crate) enum Origin {
     Allocation,
     /// It is a Gateway that gets no Deployment from this control plane.
     Unmanaged,
+    /// The periodic check for policy rules that cannot work.
+    RuleCheck,
 }
 
 /// What one origin has found about an object.

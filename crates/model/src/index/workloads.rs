@@ -6,7 +6,7 @@ pub(crate) mod binding;
 pub(crate) mod gateway;
 pub(crate) mod hosts;
 pub(crate) mod namespace;
-mod network_policy;
+pub(crate) mod network_policy;
 pub(crate) mod networks;
 pub(crate) mod pod;
 pub(crate) mod service;

@@ -6,10 +6,19 @@ use kinds::restriction::resembling;
 use kinds::{Kind, Object};
 use linkerd_policy::Settings;
 
+use crate::finding::{Code, Finding};
+use crate::input::istio::virtual_service::lint::unreachable_rules;
 use crate::object::{Problem, parse_bool};
 use crate::status::{APPLY_FAILED, NOT_PERMITTED};
 use crate::wellknown;
 
+const INJECTION: &str = "istio-injection";
+const POD_SETTINGS: [&str; 4] = [
+    wellknown::DATAPLANE_MODE,
+    wellknown::USE_WAYPOINT,
+    wellknown::REQUIRE_WAYPOINT,
+    "culvert.io/udp",
+];
 const LABELS: [&str; 11] = [
     wellknown::DATAPLANE_MODE,
     wellknown::USE_WAYPOINT,
@@ -57,7 +66,55 @@ pub(crate) fn label_field(key: &str) -> String {
 }
 
 /// Runs all lints on an object.
-pub(crate) fn check(object: &Object, linkerd: Option<&Settings>) -> Vec<Problem> {
+pub(crate) fn check(object: &Object, linkerd: Option<&Settings>) -> Vec<Finding> {
+    let mut findings = Vec::from_iter(
+        without_effect(object, linkerd)
+            .into_iter()
+            .map(|problem| Code::NoEffect.of(problem)),
+    );
+    findings.extend(deployment_refusal(object).map(|problem| Code::NotAccepted.of(problem)));
+
+    let has_label = |key, value| object.labels().get(key).is_some_and(|found| found == value);
+    match object {
+        Object::VirtualService(route) => findings.extend(unreachable_rules(&route.spec)),
+        Object::Namespace(_)
+            if has_label(wellknown::DATAPLANE_MODE, "ambient")
+                && has_label(INJECTION, "enabled") =>
+        {
+            let reason = "asks for Istio's sidecars beside ambient mode; a pod that gets one is not captured";
+            findings.push(Code::Conflict.at(label_field(INJECTION), reason));
+        }
+        _ => {}
+    }
+    findings
+}
+
+/// The settings for pods that a Deployment or another controller has only in its own metadata.
+pub(crate) fn outside_template(
+    controller: &serde_json::Value,
+    template: &serde_json::Value,
+) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for section in ["labels", "annotations"] {
+        for (key, _) in controller["metadata"][section]
+            .as_object()
+            .into_iter()
+            .flatten()
+        {
+            let is_for_pods =
+                key.starts_with("ambient.istio.io/") || POD_SETTINGS.contains(&key.as_str());
+            if is_for_pods && template["metadata"][section].get(key).is_none() {
+                findings.push(Code::NoEffect.at(
+                    format!("metadata.{section}[{key:?}]"),
+                    "has no effect here: move it to the pod template",
+                ));
+            }
+        }
+    }
+    findings
+}
+
+fn without_effect(object: &Object, linkerd: Option<&Settings>) -> Vec<Problem> {
     if let Some(reason) = unsupported_kind(object.kind()) {
         return vec![Problem::new("kind", reason)];
     }
@@ -98,8 +155,38 @@ pub(crate) fn check(object: &Object, linkerd: Option<&Settings>) -> Vec<Problem>
     }
     problems.extend(unclear_waypoint_settings(object));
     problems.extend(parents_without_group(object, linkerd));
-    problems.extend(deployment_refusal(object));
+    problems.extend(unknown_annotations(object));
     problems
+}
+
+fn unknown_annotations(object: &Object) -> impl Iterator<Item = Problem> {
+    const PREFIXES: [&str; 2] = ["ambient.istio.io/", "networking.istio.io/"];
+    const OTHERS: [&str; 3] = [
+        "ambient.istio.io/redirection",
+        "networking.istio.io/exportTo",
+        "networking.istio.io/address-type",
+    ];
+
+    object.annotations().keys().filter_map(|key| {
+        let is_known = ANNOTATIONS
+            .iter()
+            .chain(&LABELS)
+            .chain(&OTHERS)
+            .any(|known| known == key);
+        let reason = if !is_known && PREFIXES.iter().any(|prefix| key.starts_with(prefix)) {
+            "is not a known annotation, and has no effect"
+        } else if key == "kubernetes.io/ingress.class"
+            && matches!(object.kind(), Kind::Pod | Kind::Namespace)
+        {
+            "has no effect here: move it to the Ingress"
+        } else {
+            return None;
+        };
+        Some(Problem::new(
+            format!("metadata.annotations[{key:?}]"),
+            reason,
+        ))
+    })
 }
 
 /// The misspelt keys and invalid values among the settings that put traffic under a waypoint's policies.

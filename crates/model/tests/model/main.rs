@@ -2,6 +2,7 @@
 //! The integration tests of `model`, one module per suite.
 
 mod fields;
+mod findings;
 mod incremental;
 mod index;
 mod isolation;

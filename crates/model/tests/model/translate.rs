@@ -228,10 +228,11 @@ async fn translated(manifest: &Path) -> String {
     if index.linkerd().is_some() {
         let known: Vec<_> = index.problems().collect();
         for (object, problems) in index.findings() {
-            for problem in problems
-                .iter()
-                .filter(|problem| !known.contains(&(&object, problem)))
-            {
+            for problem in problems.iter().filter(|found| {
+                !known.iter().any(|(key, problem)| {
+                    **key == object && problem.to_string() == found.to_string()
+                })
+            }) {
                 let _ = writeln!(text, "--- finding of {object}\n{problem}");
             }
         }

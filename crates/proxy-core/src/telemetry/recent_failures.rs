@@ -31,3 +31,8 @@ impl<E: Clone> RecentFailures<E> {
         self.0.lock().iter().cloned().collect()
     }
 }
+
+/// NAMESPACE/WORKLOAD of a client, if it is known.
+pub fn caller_name(source: &super::WorkloadLabels) -> Option<String> {
+    (!source.workload.is_empty()).then(|| format!("{}/{}", source.namespace, source.workload))
+}

@@ -49,6 +49,8 @@ struct Arguments {
     #[arg(long)]
     request_timeout: Option<String>,
     #[arg(long)]
+    tail: Option<String>,
+    #[arg(long)]
     field_manager: Option<String>,
     #[arg(long)]
     overwrite: Option<String>,
@@ -86,6 +88,22 @@ pub(super) fn run(lab: &LabHandle, state: &StateDir, arguments: &[String]) -> Re
             println!("{}", issuer.issue_unbound(namespace, account, &options)?);
         }
         (["label", "namespace", name, labels @ ..], _) => lab.label("namespace", name, labels)?,
+        (["logs", pod], _) => {
+            let pod = format!("{namespace}/{pod}");
+            print!(
+                "{}",
+                lab.log(if pod == mirror::name().to_string() {
+                    "istiod-lite"
+                } else {
+                    &pod
+                })?
+            );
+        }
+        (["delete"], Some(path)) => lab.delete(
+            "Namespace",
+            path.strip_prefix("/api/v1/namespaces/")
+                .context(UNSUPPORTED)?,
+        )?,
         (["delete", kind, names @ ..], _) => {
             for name in names {
                 lab.delete(parse_kind(kind)?.as_str(), &format!("{namespace}/{name}"))?;
@@ -97,9 +115,11 @@ pub(super) fn run(lab: &LabHandle, state: &StateDir, arguments: &[String]) -> Re
                 .timeout
                 .as_deref()
                 .and_then(|text| text.strip_suffix("ms")?.parse().ok());
+            let kind = parse_kind(kind)?;
             let path = format!(
-                "/api/v1/namespaces/{namespace}/{}/{name}",
-                parse_kind(kind)?.plural()
+                "/apis/{}/v1/namespaces/{namespace}/{}/{name}",
+                kind.group(),
+                kind.plural()
             );
             wait_until_programmed(
                 state,
@@ -135,7 +155,9 @@ fn get(state: &StateDir, path: &str) -> Result<Value> {
         },
         _ => bail!(UNSUPPORTED),
     };
-    let kind = parse_kind(resource)?;
+    let group = if parts[1] == "apis" { parts[2] } else { "" };
+    let kind = Kind::listed().find(|kind| kind.plural() == resource && kind.group() == group);
+    let kind = kind.with_context(|| format!("(NotFound): the lab lists no {resource}"))?;
     let mut items = Vec::new();
     if kind == Kind::Pod {
         items.push(mirror::pod(

@@ -4,6 +4,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use mesh::workload::HealthStatus;
 use mesh::{Service, Workload};
 
 use super::{ExplainContext, ExplainQuery};
@@ -27,11 +28,26 @@ pub(crate) enum ExplainError {
 
 /// Resolves the client workload.
 pub(super) fn source(ctx: ExplainContext<'_>, text: &str) -> Result<Arc<Workload>, ExplainError> {
-    let found = workload(ctx, text).ok_or_else(|| ExplainError::Source(text.to_owned()))?;
+    let found = workload(ctx, text)
+        .or_else(|| outside_host(ctx, text))
+        .ok_or_else(|| ExplainError::Source(text.to_owned()))?;
     match found.addresses.is_empty() {
         true => Err(ExplainError::NoAddress(text.to_owned())),
         false => Ok(found),
     }
+}
+
+/// No hop shows its identity, because it is not in the mesh.
+fn outside_host(ctx: ExplainContext<'_>, text: &str) -> Option<Arc<Workload>> {
+    let address: IpAddr = text.strip_prefix("outside/")?.parse().ok()?;
+    let mut host = Workload::new(
+        text,
+        "",
+        "spiffe://outside/ns/outside/sa/host".parse().ok()?,
+    );
+    host.addresses = [address].into();
+    host.network = ctx.network.into();
+    Some(Arc::new(host))
 }
 
 fn workload(ctx: ExplainContext<'_>, text: &str) -> Option<Arc<Workload>> {
@@ -44,16 +60,23 @@ fn workload(ctx: ExplainContext<'_>, text: &str) -> Option<Arc<Workload>> {
     }
     let (namespace, name) = text.split_once('/')?;
     let is_named = |workload: &Workload| match name.split_once('/') {
-        None => *workload.name == *name,
+        None => *workload.name == *name || *workload.workload_name == *name,
         Some(("deploy" | "deployment" | "sts" | "statefulset" | "ds" | "daemonset", owner)) => {
             *workload.workload_name == *owner && !workload.addresses.is_empty()
         }
         Some(_) => false,
     };
-    // The first by name, so that all ztunnels pick the same pod.
+    // The first by name, so that all ztunnels pick the same pod. Other clusters may have the same names.
+    let rank = |pod: &Workload| {
+        (
+            *pod.cluster_id != *ctx.cluster,
+            *pod.name != *name,
+            pod.status != HealthStatus::Healthy,
+        )
+    };
     let all = ctx.store.workloads();
     all.filter(|workload| *workload.namespace == *namespace && is_named(workload))
-        .min_by(|a, b| a.name.cmp(&b.name))
+        .min_by(|a, b| rank(a).cmp(&rank(b)).then_with(|| a.name.cmp(&b.name)))
         .cloned()
 }
 
@@ -114,7 +137,11 @@ pub(super) fn destination(
 fn service(ctx: ExplainContext<'_>, text: &str, source: &Workload) -> Option<Arc<Service>> {
     let text = text.trim_end_matches('.').to_ascii_lowercase();
     let client = Some(&*source.namespace);
-    if let Some(found) = ctx.store.service_by_host(&text, client) {
+    let wildcards = text
+        .match_indices('.')
+        .map(|(dot, _)| format!("*{}", &text[dot..]));
+    let mut hosts = std::iter::once(text.clone()).chain(wildcards);
+    if let Some(found) = hosts.find_map(|host| ctx.store.service_by_host(&host, client)) {
         return Some(found.clone());
     }
     let short = text.strip_suffix(".svc").unwrap_or(&text);

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Traces the path of a connection hop by hop, up to the first hop that denies it.
 
+mod departure;
 mod network_policies;
 mod udp;
 
@@ -20,7 +21,8 @@ use spiffe::SpiffeId;
 use super::{ExplainContext, evaluate, no_policy, summarize};
 use crate::route::{self, Route, RouteInput};
 
-const NO_POLICIES_OUTSIDE: &str = "no mesh policy applies: the destination is outside the mesh";
+pub(super) const NO_POLICIES_OUTSIDE: &str =
+    "no mesh policy applies: the destination is outside the mesh";
 
 /// Stands for the address of a host name, as in an unresolved route.
 const UNRESOLVED_IP: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
@@ -41,17 +43,13 @@ pub(super) fn trace(
         source,
         destination,
         protocol,
+        seed: 0,
     };
     let addressed =
         ctx.store
             .service_by_vip(ctx.network, destination.ip(), Some(&source.namespace));
     let mut hops = Vec::new();
-    let traced = match is_in_mesh(source) {
-        _ if protocol == Protocol::Udp => tracer.udp_hop().map(|hop| hops.push(hop)),
-        true => tracer.follow(tracer.route(), &mut hops),
-        false => tracer.uncaptured_hop(addressed).map(|hop| hops.push(hop)),
-    };
-    let route_error = traced.err();
+    let route_error = tracer.trace(addressed, &mut hops).err();
     let denied = hops.iter().find(|hop| !hop.verdict.allowed);
     let deciding = denied.or(hops.last()).map(|hop| hop.verdict.reason.clone());
     Explanation {
@@ -64,10 +62,14 @@ pub(super) fn trace(
         reason: route_error.or(deciding).unwrap_or_default(),
         hops,
         notes: Vec::new(),
+        departure: Some(departure::report(tracer, addressed)),
     }
 }
 
+#[derive(Clone, Copy)]
 struct PathTracer<'a> {
+    /// Fixes the random choices, so that an explanation is repeatable.
+    seed: u64,
     ctx: ExplainContext<'a>,
     source: &'a Arc<Workload>,
     destination: SocketAddr,
@@ -75,6 +77,18 @@ struct PathTracer<'a> {
 }
 
 impl PathTracer<'_> {
+    /// Appends the hops. On an error, `hops` has those that the connection passes first.
+    fn trace(&self, addressed: Option<&Arc<Service>>, hops: &mut Vec<Hop>) -> Result<(), String> {
+        if self.protocol == Protocol::Udp {
+            hops.push(self.udp_hop()?);
+        } else if is_in_mesh(self.source) {
+            self.follow(self.route(), hops)?;
+        } else {
+            hops.push(self.uncaptured_hop(addressed)?);
+        }
+        Ok(())
+    }
+
     fn source_ip(&self) -> IpAddr {
         address_towards(self.source, self.destination.ip()).unwrap_or(IpAddr::from([0, 0, 0, 0]))
     }
@@ -87,11 +101,11 @@ impl PathTracer<'_> {
         }
     }
 
-    /// Picks an endpoint for `client`, with a fixed seed so that an explanation is repeatable.
+    /// Picks an endpoint for `client`.
     fn pick(&self, service: &Arc<Service>, client: &Workload) -> Result<Upstream, String> {
         let (store, context) = (self.ctx.store, self.pick_context());
         let (port, rule) = (self.destination.port(), PortRule::Defined);
-        let mut rng = StdRng::seed_from_u64(0);
+        let mut rng = StdRng::seed_from_u64(self.seed);
         balance::pick(store, service, client, port, rule, context, &mut rng)
             .map_err(|reason| format!("service {}: {reason}", service.key()))
     }
@@ -181,11 +195,10 @@ impl PathTracer<'_> {
             proxy_ports: self.ctx.proxy_ports,
             pick_context: self.pick_context(),
         };
-        let mut rng = StdRng::seed_from_u64(0);
+        let mut rng = StdRng::seed_from_u64(self.seed);
         route::route(self.ctx.store, connection, &mut rng)
     }
 
-    /// Appends the hops of a route. On an error, `hops` has those that the connection passes first.
     fn follow(&self, route: Route, hops: &mut Vec<Hop>) -> Result<(), String> {
         if matches!(route, Route::Waypoint { .. } | Route::Gateway { .. }) {
             self.check_egress(&route)?;
@@ -254,15 +267,14 @@ impl PathTracer<'_> {
                 tunnel,
                 expected,
                 gateway,
-                service,
-                port,
+                authority,
                 ..
             } => {
                 let hop = TunnelHop {
                     client: &self.source.identity,
                     server: &gateway,
                     address: tunnel,
-                    authority: format!("{}:{port}", service.hostname),
+                    authority: authority.to_string(),
                     expected: &expected,
                 };
                 let verdict =

@@ -108,6 +108,7 @@ fn run_explain(
     let ctx = ExplainContext {
         store,
         health: &health,
+        cluster: "",
         network: "",
         proxy_ports: ProxyPorts::new(Socks5::Off),
         now: Instant::now(),

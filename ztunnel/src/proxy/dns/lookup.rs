@@ -207,6 +207,15 @@ impl DnsProxy {
         let answers = usize::from(message::answer_count(&response));
         self.telemetry
             .record_response(&pod.info, query, rcode, answers, source);
+        if answers > 0
+            && let Some((family, host)) = query.family().zip(query.host())
+        {
+            let addresses = message::addresses_in(&response, family);
+            pod.shared
+                .recorder
+                .external_hosts
+                .resolved(&pod.info.namespace, &host, &addresses);
+        }
         response
     }
 

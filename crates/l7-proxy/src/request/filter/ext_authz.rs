@@ -161,7 +161,23 @@ impl RequestContext<'_> {
             dry_run,
         } in matches
         {
-            let outcome = match policies.settings.ext_authz_config(name) {
+            let config = policies.settings.ext_authz_config(name);
+            if let Some(simulation) = &self.downstream.proxy.simulation
+                && config.is_ok()
+            {
+                let suffix = if dry_run { " (dry run)" } else { "" };
+                simulation
+                    .trace()
+                    .decision
+                    .authorizers
+                    .push(format!("{name} by {rule}{suffix}"));
+                if !dry_run {
+                    simulation.skip(format_args!("the authorizer {name}"));
+                }
+                continue;
+            }
+
+            let outcome = match config {
                 Ok(config) => {
                     let callee = Callee {
                         config,
@@ -216,6 +232,16 @@ impl RequestContext<'_> {
         self.record.set_route(Arc::clone(&rule.text));
 
         for filter in action.authorizers() {
+            if let Some(simulation) = &self.downstream.proxy.simulation {
+                simulation
+                    .trace()
+                    .decision
+                    .authorizers
+                    .push(format!("{} by {}", filter.name, rule.text));
+                simulation.skip(format_args!("the authorizer {}", filter.name));
+                continue;
+            }
+
             let callee = Callee {
                 config: &filter.config,
                 destination: Some(&filter.destination),
@@ -236,10 +262,6 @@ impl RequestContext<'_> {
                 rule.text,
                 filter.name,
                 outcome.reason()
-            );
-            recorder.push_recent_failure(
-                self.record.conn(),
-                &Failure::ExtAuthzDenied(message.as_str().into()),
             );
             return Err(outcome.into_reply(message));
         }
@@ -286,7 +308,7 @@ impl RequestContext<'_> {
         }
     }
 
-    /// Records a denial in the metrics, the access log and the recent failures.
+    /// Records a denial in the metrics and the access log.
     fn record_ext_authz_denial(
         &mut self,
         policies: &EffectivePolicies,
@@ -305,8 +327,6 @@ impl RequestContext<'_> {
             self.extra_headers.set_policy(message);
         }
         self.record.set_decision(log_fields);
-        let failure = Failure::ExtAuthzDenied(message.into());
-        recorder.push_recent_failure(self.record.conn(), &failure);
     }
 
     /// Buffers the part of the body that is sent to the authorizer. On failure, returns a status and a reason.

@@ -20,7 +20,7 @@ impl Filter for JwtFilter {
         let result = policies.authenticate(request.head, now().0.into());
         request.jwt = result.map_err(|error| {
             let recorder = &ctx.downstream.proxy.recorder;
-            recorder.record_jwt_error(ctx.record.conn(), error);
+            recorder.count_jwt_error(error);
             let realm = format!(
                 "{}://{}{}",
                 ctx.downstream.scheme(),

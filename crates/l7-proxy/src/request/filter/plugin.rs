@@ -20,6 +20,12 @@ impl PluginFilter {
             let selected = policies.plugins().select(PluginKind::Http, port);
             selected.filter(|plugin| plugin.phase == self.0).collect()
         };
+        if let Some(simulation) = &ctx.downstream.proxy.simulation {
+            plugins.iter().for_each(|plugin| {
+                simulation.skip(format_args!("the Wasm plugin {}", plugin.name))
+            });
+            return Ok(());
+        }
         match plugins.is_empty() {
             true => Ok(()),
             false => ctx.run_plugins(&plugins, request).await,

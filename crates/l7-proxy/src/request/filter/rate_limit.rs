@@ -34,9 +34,7 @@ impl Filter for RateLimitFilter {
         }
         ctx.record.set_route(Arc::clone(&rule.text));
         let failure = Failure::RateLimited(Arc::clone(&limit.route));
-        proxy
-            .recorder
-            .record_rate_limited(ctx.record.conn(), &failure, &limit.route);
+        proxy.recorder.count_rate_limited(&limit.route);
         Err(LocalReply::rate_limited(&failure, status))
     }
 

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Builds a request's tap event.
+//! Builds a request's tap event, and its entry in the recent failures.
 
 use std::sync::Arc;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
@@ -55,6 +55,23 @@ impl RequestRecord {
         if let Some(tap) = &mut self.tap {
             tap.credentials.add(names);
         }
+    }
+
+    /// Like a tap, the list of recent failures shows no credentials.
+    #[cold]
+    pub(crate) fn push_recent_failure(&self, flag: Flag, reason: &str) {
+        const MAX_CHARS: usize = 256;
+
+        let shortened = |text: &str| Some(text.chars().take(MAX_CHARS).collect());
+        let path = self.path.split('?').next().unwrap_or_default();
+        let mut entry =
+            self.recorder
+                .failure_entry(&self.conn, &self.key.labels, flag, reason.to_owned());
+        entry.details.protocol = Some(self.conn.scheme.to_owned());
+        entry.details.method = shortened(self.method.as_str());
+        entry.details.host = shortened(without_user(&self.authority));
+        entry.details.path = shortened(&Credentials::default().hide_in_uri(path));
+        self.recorder.recent_failures().push(entry);
     }
 
     pub(super) fn send_to_taps(&self, flag: Flag, error: Option<&str>, duration: Duration) {

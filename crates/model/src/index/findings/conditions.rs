@@ -3,12 +3,12 @@
 
 use std::collections::HashSet;
 
+use crate::finding::{Code, Finding};
 use crate::input::lints::label_field;
 use crate::input::route::status;
-use crate::object::Problem;
 use crate::status::{
-    ADDRESS_CONFLICT, CANARY_UNUSED, Condition, OVER_BUDGET, PROXY_REJECTED, UNKNOWN_FIELDS,
-    Verdict, WAYPOINT_BOUND, WAYPOINT_MISSING, ZTUNNELS_DIFFER,
+    ADDRESS_CONFLICT, CANARY_UNUSED, Condition, GATEWAY_ACCEPTED, OVER_BUDGET, PROXY_REJECTED,
+    UNKNOWN_FIELDS, Verdict, WAYPOINT_BOUND, WAYPOINT_MISSING, ZTUNNELS_DIFFER,
 };
 use crate::wellknown;
 
@@ -32,6 +32,27 @@ impl Condition {
         }
     }
 
+    fn code(&self) -> Code {
+        match (self.kind, self.reason) {
+            (WAYPOINT_BOUND, _) => Code::WaypointUnavailable,
+            // An invalid field is known before its condition.
+            (GATEWAY_ACCEPTED, "AncestorNotBound") | (_, "PartiallyInvalid") => {
+                Code::UnresolvedReference
+            }
+            (WAYPOINT_MISSING | status::RESOLVED_WAYPOINTS, _) | (_, "AncestorNotBound") => {
+                Code::NoWaypoint
+            }
+            (ADDRESS_CONFLICT, _) => Code::Conflict,
+            (OVER_BUDGET, _) => Code::OverLimit,
+            (PROXY_REJECTED, _) => Code::ProxyRejected,
+            (UNKNOWN_FIELDS, _) | (_, "UnsupportedValue") => Code::InvalidField,
+            ("ResolvedRefs", _) | (_, "TargetNotFound" | "NoMatchingParent") => {
+                Code::UnresolvedReference
+            }
+            _ => Code::NotAccepted,
+        }
+    }
+
     /// The field to report when the message names none.
     fn field(&self) -> String {
         match self.kind {
@@ -45,7 +66,7 @@ impl Condition {
 /// Adds the negative conditions to an object's problems. A message is a list of clauses; those that repeat a problem or
 /// another condition are skipped.
 pub(crate) fn add<'c>(
-    problems: &mut Vec<Problem>,
+    problems: &mut Vec<Finding>,
     conditions: impl IntoIterator<Item = &'c Condition>,
 ) {
     let clauses = problems
@@ -68,9 +89,9 @@ pub(crate) fn add<'c>(
             added.push(cause(clause).to_owned());
             let with_field = clause.split_once(": ").filter(|(field, _)| is_field(field));
             match (with_field, problems.last_mut().filter(|_| continues)) {
-                (Some((field, reason)), _) => problems.push(Problem::new(field, reason)),
+                (Some((field, reason)), _) => problems.push(condition.code().at(field, reason)),
                 (None, Some(last)) => last.reason = format!("{}; {clause}", last.reason),
-                (None, None) => problems.push(Problem::new(condition.field(), clause)),
+                (None, None) => problems.push(condition.code().at(condition.field(), clause)),
             }
             continues = true;
         }

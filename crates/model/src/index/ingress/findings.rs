@@ -12,6 +12,7 @@ use super::listeners::Owner;
 use super::policies::authorizations_in_scope;
 use super::references::uncovered_hostname;
 use super::workload::GatewayWorkload;
+use crate::finding::Code;
 use crate::index::findings::{Findings, add_finding};
 use crate::index::mesh_config::discovers;
 use crate::index::state::State;
@@ -57,6 +58,7 @@ pub(crate) fn check_parents(state: &State, findings: &mut Findings) {
             if let Some(reason) = missing(parent.kind, &parent.name) {
                 add_finding(
                     findings,
+                    Code::UnresolvedReference,
                     id.name.key(id.kind),
                     Problem::new("spec.parentRefs", reason),
                 );
@@ -67,6 +69,7 @@ pub(crate) fn check_parents(state: &State, findings: &mut Findings) {
         if let Some(reason) = missing(Kind::Gateway, &set.gateway) {
             add_finding(
                 findings,
+                Code::UnresolvedReference,
                 name.key(Kind::ListenerSet),
                 Problem::new("spec.parentRef", reason),
             );
@@ -74,17 +77,39 @@ pub(crate) fn check_parents(state: &State, findings: &mut Findings) {
     }
 }
 
-/// Reports the listeners of Gateways and ListenerSets whose certificates are for other hosts.
+/// Why clients refuse a listener's certificate. Findings are not stored, so this one may read the clock.
+fn certificate_problem(state: &State, listener: &wire::Listener) -> Option<String> {
+    let expired = listener
+        .tls
+        .as_ref()?
+        .certificates
+        .iter()
+        .find_map(|secret| {
+            let (namespace, name) = secret.split_once('/')?;
+            let end = state
+                .ingress
+                .secrets
+                .key_pair(&NamespacedName::new(namespace, name))
+                .ok()?
+                .not_after;
+            (end < x509_parser::time::ASN1Time::now())
+                .then(|| format!("the certificate in Secret {secret} expired on {end}"))
+        });
+    expired.or_else(|| uncovered_hostname(state, listener))
+}
+
+/// Reports the listeners of Gateways and ListenerSets whose certificates have expired or are for other hosts.
 pub(crate) fn check_certificate_names(state: &State, findings: &mut Findings) {
     let mut check = |gateway, owner: Owner<'_>, listeners: &[Listener]| {
         for (position, listener) in listeners.iter().enumerate() {
             let name = owner.listener_name(listener);
             let mut served = state.ingress.gateways.served_listeners(gateway).iter();
             let served = served.find(|served| served.name == name);
-            if let Some(reason) = served.and_then(|served| uncovered_hostname(state, served)) {
+            if let Some(reason) = served.and_then(|served| certificate_problem(state, served)) {
                 let field = format!("spec.listeners[{position}].tls.certificateRefs");
                 add_finding(
                     findings,
+                    Code::WrongCertificate,
                     owner.name.key(owner.kind),
                     Problem::new(field, reason),
                 );
@@ -118,21 +143,24 @@ pub(crate) fn check_servers(
                 && !exposed.is_empty()
                 && !exposed.contains(&listener.target_port)
             {
-                reasons.push(format!("no Service exposes port {}", listener.target_port));
+                reasons.push((
+                    Code::UnknownPort,
+                    format!("no Service exposes port {}", listener.target_port),
+                ));
             }
-            reasons.extend(
-                workload
-                    .listeners
-                    .of(server)
-                    .filter_map(|listener| uncovered_hostname(state, listener)),
-            );
+            reasons.extend(workload.listeners.of(server).filter_map(|listener| {
+                Some((
+                    Code::WrongCertificate,
+                    certificate_problem(state, listener)?,
+                ))
+            }));
 
-            for reason in reasons {
+            for (code, reason) in reasons {
                 let problem = Problem::new(
                     format!("spec.servers[{}]", server.index),
                     format!("at {gateway}: {reason}"),
                 );
-                add_finding(findings, name.key(Kind::IstioGateway), problem);
+                add_finding(findings, code, name.key(Kind::IstioGateway), problem);
             }
         }
     }
@@ -198,6 +226,7 @@ pub(crate) fn check_deny_rules(state: &State, gateway: &NamespacedName, findings
             let name = NamespacedName::new(policy.namespace.as_str(), policy.name.as_str());
             add_finding(
                 findings,
+                Code::RuleTooBroad,
                 name.key(Kind::AuthorizationPolicy),
                 Problem::new(format!("spec.rules[{}]", rule.index), reason),
             );

@@ -12,7 +12,7 @@ use super::gateway_policy::{RouteResource, add_route_policies};
 use super::host_owners::Claimant;
 use super::istio_servers::{MatchingHosts, ServerGroup, intersections, server_groups};
 use super::policies::served_by;
-use super::routes::{GatewayResolver, plain_http_warnings};
+use super::routes::{GatewayResolver, GatewayUse, plain_http_warnings};
 use super::workload::GatewayWorkload;
 use crate::index::budget;
 use crate::index::derived::{Derived, Resource};
@@ -190,6 +190,9 @@ pub(crate) fn derive_gateway_routes(
             }
         }
     }
+    derived.stored.at_gateways =
+        GatewayUse::without_listeners(state, id, route, serving.iter().copied().cloned().collect());
+
     let unused = reasons
         .into_iter()
         .map(|(object, reason)| format!("spec.gateways: Gateway {object} {reason}"));

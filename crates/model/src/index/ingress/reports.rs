@@ -9,6 +9,7 @@ use kinds::Kind;
 use proto::waypoint::listener::Kind as Protocol;
 
 use super::listeners::{ObjectStatus, Owner};
+use crate::finding::Code;
 use crate::index::derived::Derived;
 use crate::index::engine::{Derivation, Work};
 use crate::index::findings::{Findings, add_finding};
@@ -51,15 +52,23 @@ impl Component for Reports {
             for problem in problems(fields, &report.conditions, &report.listeners) {
                 // Every Gateway is also parsed as a waypoint, which reports the fields that both read.
                 let reported = findings.entry(name.key(Kind::Gateway)).or_default();
-                if !reported.contains(&problem) {
-                    reported.push(problem);
+                if !reported
+                    .iter()
+                    .any(|known| known.field == problem.field && known.reason == problem.reason)
+                {
+                    reported.push(Code::NotAccepted.of(problem));
                 }
             }
 
             for set in &report.listener_sets {
                 let fields = gateways.sets().get(&set.name).map(|set| &set.problems);
                 for problem in problems(fields, &set.conditions, &set.listeners) {
-                    add_finding(findings, set.name.key(Kind::ListenerSet), problem);
+                    add_finding(
+                        findings,
+                        Code::NotAccepted,
+                        set.name.key(Kind::ListenerSet),
+                        problem,
+                    );
                 }
             }
         }

@@ -82,7 +82,7 @@ impl GatewayRoutes {
         self.by_listener.get(&(gateway.clone(), listener)).len()
     }
 
-    /// Whether any gateway accepts a Gateway API route.
+    /// Whether any gateway accepts a route.
     pub(crate) fn is_served(&self, route: &RouteId) -> bool {
         self.gateways.contains_key(route)
     }
@@ -94,6 +94,19 @@ impl GatewayRoutes {
             .filter_map(|route| self.gateways.get(route))
             .flatten()
             .collect()
+    }
+
+    /// The accepted routes to a host.
+    pub(crate) fn routes_to(&self, host: &str) -> Vec<&RouteId> {
+        self.by_backend.get(host).collect()
+    }
+
+    /// The gateways that accept a route.
+    pub(crate) fn gateways_of(
+        &self,
+        route: &RouteId,
+    ) -> impl Iterator<Item = &NamespacedName> + use<'_> {
+        self.gateways.get(route).into_iter().flatten()
     }
 
     pub(crate) fn set_use(&mut self, route: &RouteId, used: GatewayUse, work: &mut Work) {

@@ -13,6 +13,7 @@ use super::host_owners::is_trusted;
 use super::istio_listeners::{Listeners, Planner};
 use super::kubernetes::listeners::{HostClaims, IngressPlanner, serves_ingresses};
 use super::listeners::ResolvedGateway;
+use crate::finding::Code;
 use crate::index::budget::Charges;
 use crate::index::consent::permit_istio_gateway;
 use crate::index::engine::{Links, ScopeKey, Table, Work};
@@ -203,6 +204,7 @@ impl Component for GatewayWorkloads {
                 );
                 add_finding(
                     findings,
+                    Code::OverLimit,
                     gateway.key(Kind::Gateway),
                     Problem::new("metadata.namespace", reason),
                 );

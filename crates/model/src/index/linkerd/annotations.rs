@@ -7,6 +7,7 @@ use kinds::{Kind, Object};
 use proto::waypoint::Protocol;
 
 use super::workload::with_opaque_ports;
+use crate::finding::Code;
 use crate::index::findings::{Findings, add_finding};
 use crate::index::state::{Change, Component, State};
 use crate::index::workloads::binding::waypoints_of;
@@ -62,7 +63,12 @@ impl Component for AnnotationChecks {
                     "until this pod has no Linkerd sidecar, a call to its address bypasses the waypoint {waypoint}, \
                      and only Linkerd's policies apply to it"
                 );
-                add_finding(findings, name.key(Kind::Pod), Problem::new("spec", reason));
+                add_finding(
+                    findings,
+                    Code::Unprotected,
+                    name.key(Kind::Pod),
+                    Problem::new("spec", reason),
+                );
             }
         }
     }
@@ -96,7 +102,7 @@ fn check_opaque_ports(
                 port.port, pod.workload_name
             );
             let problem = Problem::new(format!("metadata.annotations[{OPAQUE_PORTS:?}]"), reason);
-            add_finding(findings, name.key(Kind::Service), problem);
+            add_finding(findings, Code::NoEffect, name.key(Kind::Service), problem);
         }
     }
 }

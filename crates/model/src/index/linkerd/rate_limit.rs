@@ -6,6 +6,7 @@ use linkerd_policy::Resource;
 
 use super::policy::policy_resources;
 use super::policy::report::lacks_waypoint;
+use crate::finding::Code;
 use crate::index::derived::Derived;
 use crate::index::engine::{Derivation, Table};
 use crate::index::findings::{Findings, add_finding};
@@ -50,6 +51,7 @@ impl Component for RateLimits {
             };
             add_finding(
                 findings,
+                Code::NoEffect,
                 name.key(KIND),
                 Problem::new("spec.targetRef", reason),
             );

@@ -8,6 +8,7 @@ use proto::waypoint::gateway_route::Route as WireRoute;
 use super::destinations::{Declared, declared_protocol};
 use super::egress::{self, egress_ports};
 use super::sidecar_backends::SidecarResolver;
+use crate::finding::Code;
 use crate::index::engine::{Links, Table};
 use crate::index::findings::Findings;
 use crate::index::routes::route::RouteStatus;
@@ -242,7 +243,7 @@ fn check_linkerd_outbound(state: &State, findings: &mut Findings) {
         findings
             .entry(object)
             .or_default()
-            .push(Problem::new(field, reason));
+            .push(Code::NoEffect.at(field, reason));
     };
     let without_waypoint = |service: &NamespacedName| match parent_service(
         state,

@@ -2,7 +2,7 @@
 //! AuthorizationPolicies and the CiliumCIDRGroups that they refer to: the policies of a workload or waypoint, and their
 //! conditions.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
 use kinds::{Kind, ObjectKey};
@@ -12,13 +12,12 @@ use proto::waypoint as wire;
 use super::budget::{admit_groups, admit_rules};
 use super::callers::is_peer_only;
 use super::peer_authentication::mtls_policy_name;
-use super::targets::{gateways_of_target, policy_namespaces, resolve_targets, unmatched_scope};
+use super::targets::{gateways_of_target, policy_namespaces, resolve_targets};
 use crate::index::budget::Charges;
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{
     Derivation, Links, Priority, ScopeIndex, SelectorIndex, Table, Value, Work,
 };
-use crate::index::findings::{Findings, add_finding};
 use crate::index::ingress::gateway::is_ingress;
 use crate::index::ingress::policies::{gateway_accepted, selects_only_gateways};
 use crate::index::routes::clusters::unreachable_authorizer;
@@ -165,59 +164,6 @@ impl Component for AuthorizationPolicies {
             self.set(name, after, settings, change.work);
         }
     }
-
-    fn check(&self, state: &State, findings: &mut Findings) {
-        let mut accounts_in_use = HashMap::new();
-        for (name, policy) in self.objects.iter() {
-            let mut report =
-                |problem| add_finding(findings, name.key(Kind::AuthorizationPolicy), problem);
-            if let Some(problem) = unmatched_scope(state, name, &policy.scope) {
-                report(problem);
-            }
-
-            let trust_domain = state.mesh().trust_domain.as_str();
-            for account in &policy.accounts {
-                let namespace = account.namespace.as_str();
-                let in_use = accounts_in_use
-                    .entry(namespace)
-                    .or_insert_with(|| service_accounts(state, namespace));
-                let is_local = account
-                    .trust_domain
-                    .as_deref()
-                    .is_none_or(|domain| domain == trust_domain);
-                if is_local
-                    && in_use
-                        .as_ref()
-                        .is_some_and(|in_use| !in_use.contains(account.name.as_str()))
-                {
-                    let reason = format!(
-                        "no workload runs as the service account {namespace}/{}",
-                        account.name
-                    );
-
-                    report(Problem::new(&account.field, reason));
-                }
-            }
-        }
-    }
-}
-
-/// The service accounts of a namespace's workloads. `None` without pods: they may be in other manifests, or in another
-/// cluster.
-fn service_accounts<'s>(state: &'s State, namespace: &str) -> Option<HashSet<&'s str>> {
-    let pods = state.workloads.pods.objects().in_namespace(namespace);
-    let mut accounts: HashSet<_> = pods.map(|(_, pod)| &*pod.service_account).collect();
-    if accounts.is_empty() {
-        return None;
-    }
-
-    let entries = state
-        .workloads
-        .workload_entries
-        .objects()
-        .in_namespace(namespace);
-    accounts.extend(entries.map(|(_, entry)| &*entry.endpoint.service_account));
-    Some(accounts)
 }
 
 /// The translation of a policy that refers to CIDR groups.

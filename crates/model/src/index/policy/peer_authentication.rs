@@ -7,6 +7,7 @@ use std::sync::Arc;
 use kinds::{Kind, ObjectKey};
 
 use super::targets::unmatched_scope;
+use crate::finding::Code;
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{Derivation, Links, SelectorIndex, Table, Work};
 use crate::index::findings::{Findings, add_finding};
@@ -122,7 +123,12 @@ impl Component for PeerAuthentications {
     fn check(&self, state: &State, findings: &mut Findings) {
         for (name, policy) in self.objects.iter() {
             if let Some(problem) = unmatched_scope(state, name, &policy.scope) {
-                add_finding(findings, name.key(Kind::PeerAuthentication), problem);
+                add_finding(
+                    findings,
+                    Code::NoMatchingWorkload,
+                    name.key(Kind::PeerAuthentication),
+                    problem,
+                );
             }
         }
     }

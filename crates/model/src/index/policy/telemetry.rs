@@ -10,6 +10,7 @@ use kinds::{Kind, ObjectKey};
 use proto::waypoint as wire;
 
 use super::targets::{join_problems, policy_namespaces, resolve_targets};
+use crate::finding::Code;
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{Derivation, Links, ScopeIndex, Table, Work};
 use crate::index::findings::{Findings, add_finding};
@@ -46,6 +47,10 @@ enum Scope {
 }
 
 impl Telemetries {
+    pub(crate) fn objects(&self) -> &Table<NamespacedName, Telemetry> {
+        &self.objects
+    }
+
     fn set(&mut self, name: &NamespacedName, after: Option<Telemetry>, work: &mut Work) {
         if let Some(before) = self.objects.get(name)
             && after
@@ -133,6 +138,7 @@ impl Component for Telemetries {
                 );
                 add_finding(
                     findings,
+                    Code::NoEffect,
                     name.key(Kind::Telemetry),
                     Problem::new("spec.metrics", reason),
                 );

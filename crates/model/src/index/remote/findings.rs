@@ -15,6 +15,7 @@ use super::gateways::gateways_to;
 use super::object::RemoteObject;
 use super::shared::{Form, is_dns_label, local_sharing, owner_of, shared_names, sharings};
 use super::waypoints::OwnWaypoint;
+use crate::finding::Code;
 use crate::index::findings::Findings;
 use crate::index::mesh_config::discovers;
 use crate::index::state::State;
@@ -168,8 +169,9 @@ fn missing_cluster_gateway(state: &State, cluster: Cluster<'_>) -> Option<String
 pub(crate) fn check_shared_services(state: &State, findings: &mut Findings) {
     let mut report = |name: &NamespacedName, problem| {
         let problems = findings.entry(name.key(Kind::Service)).or_default();
-        if !problems.contains(&problem) {
-            problems.push(problem);
+        let finding = Code::ClusterMismatch.of(problem);
+        if !problems.contains(&finding) {
+            problems.push(finding);
         }
     };
     for name in state.remote.shared.local_labels().keys() {

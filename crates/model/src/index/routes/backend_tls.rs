@@ -7,6 +7,7 @@ use kinds::{Kind, ObjectKey, ParentReference};
 use proto::waypoint as wire;
 
 use super::unapplied::check_host_used;
+use crate::finding::Code;
 use crate::index::derived::Derived;
 use crate::index::engine::{Derivation, Links, Table, Work};
 use crate::index::findings::{Findings, add_finding};
@@ -91,6 +92,7 @@ impl Component for TlsPolicies {
                 if let Some(unapplied) = check_host_used(state, &host) {
                     add_finding(
                         findings,
+                        Code::NoWaypoint,
                         name.key(Kind::BackendTLSPolicy),
                         Problem::new("spec.targetRefs", unapplied.message),
                     );
@@ -377,6 +379,7 @@ fn ancestors(state: &State, name: &NamespacedName, policy: &BackendTls) -> Vec<P
         parents.push(status(target.reference.clone(), accepted));
     }
 
+    gateways.retain(|gateway, _| state.workloads.gateways.get(*gateway).is_some());
     parents.extend(gateways.into_iter().map(|(gateway, accepted)| {
         let reference = ParentReference {
             group: Some(Kind::Gateway.group().to_owned()),

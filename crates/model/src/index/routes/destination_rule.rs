@@ -13,6 +13,7 @@ use proto::waypoint as wire;
 
 use super::backend_tls::tls_for;
 use super::unapplied::{amend_condition, check_host_used};
+use crate::finding::Code;
 use crate::index::consent::permit_client_certificate;
 use crate::index::derived::Derived;
 use crate::index::engine::{Derivation, Links, Table};
@@ -45,6 +46,10 @@ pub(crate) struct DestinationRules {
 }
 
 impl DestinationRules {
+    pub(crate) fn objects(&self) -> &Table<NamespacedName, DestinationRule> {
+        &self.objects
+    }
+
     pub(crate) fn get(&self, name: &NamespacedName) -> Option<&DestinationRule> {
         self.objects.get(name)
     }
@@ -128,7 +133,12 @@ impl Component for DestinationRules {
         for (name, rule) in rules {
             let checks = [plaintext::missing_tls_port, plaintext::unused_tls];
             for problem in checks.iter().filter_map(|check| check(state, name, rule)) {
-                add_finding(findings, name.key(Kind::DestinationRule), problem);
+                add_finding(
+                    findings,
+                    Code::NoEffect,
+                    name.key(Kind::DestinationRule),
+                    problem,
+                );
             }
 
             let is_oldest = seen.insert((&name.namespace, &rule.host, &rule.export_to));
@@ -142,7 +152,12 @@ impl Component for DestinationRules {
                     }
                 };
                 let object = name.key(Kind::DestinationRule);
-                add_finding(findings, object, Problem::new("spec.host", reason));
+                add_finding(
+                    findings,
+                    Code::Conflict,
+                    object,
+                    Problem::new("spec.host", reason),
+                );
             }
         }
     }

@@ -8,6 +8,7 @@ use kinds::{Kind, ObjectKey};
 use super::route::{RouteStatus, RouteUse, route_problems};
 use super::size::RouteSize;
 use super::unapplied::{UnappliedHost, amend_condition, check_host};
+use crate::finding::Code;
 use crate::index::budget::{Charges, Item, PartKind};
 use crate::index::consent::may_route_service;
 use crate::index::derived::Derived;
@@ -50,6 +51,10 @@ pub(crate) struct VirtualServices {
 }
 
 impl VirtualServices {
+    pub(crate) fn objects(&self) -> &Table<RouteId, Route> {
+        &self.objects
+    }
+
     pub(crate) fn get(&self, id: &RouteId) -> Option<&Route> {
         self.objects.get(id)
     }
@@ -195,6 +200,7 @@ impl Component for VirtualServices {
                     let reason = format!("no pod of {host} has the labels of subset {subset:?}");
                     add_finding(
                         findings,
+                        Code::NoMatchingWorkload,
                         id.name.key(id.kind),
                         Problem::new(&target.field, reason),
                     );

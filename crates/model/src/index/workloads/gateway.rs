@@ -6,6 +6,7 @@ use std::sync::Arc;
 use kinds::Kind;
 
 use super::networks::NetworkResources;
+use crate::finding::Code;
 use crate::index::engine::{Links, Table};
 use crate::index::findings::{Findings, add_finding};
 use crate::index::policy::proxy_settings::ProxySettings;
@@ -154,6 +155,7 @@ impl Component for Gateways {
             if let Some(reason) = self.unsupported_class(state, gateway) {
                 add_finding(
                     findings,
+                    Code::UnresolvedReference,
                     name.key(Kind::Gateway),
                     Problem::new("spec.gatewayClassName", reason),
                 );

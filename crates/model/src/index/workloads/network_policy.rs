@@ -12,6 +12,7 @@ use prost::Message as _;
 
 use super::binding::instance_of;
 use super::size::Admission;
+use crate::finding::Code;
 use crate::index::budget::Item;
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{Derivation, Table};
@@ -75,6 +76,7 @@ impl Component for NetworkPolicies {
             let reason = "opens every port of its pods to the mesh, which does not enforce NetworkPolicy: delete it, or set ENFORCE_NETWORK_POLICY=true";
             add_finding(
                 findings,
+                Code::Unprotected,
                 name.key(Kind::NetworkPolicy),
                 Problem::new("spec", reason),
             );
@@ -141,6 +143,7 @@ impl Component for NetworkPolicies {
             );
             add_finding(
                 findings,
+                Code::TunnelBlocked,
                 name.key(Kind::NetworkPolicy),
                 Problem::new("spec.ingress", reason),
             );
@@ -275,7 +278,7 @@ fn candidate_pods<'s>(
 }
 
 /// Whether a pod is in the mesh, is labelled to join it, or is a waypoint.
-fn accepts_hbone(state: &State, name: &NamespacedName, pod: &Pod) -> bool {
+pub(crate) fn accepts_hbone(state: &State, name: &NamespacedName, pod: &Pod) -> bool {
     if pod.phase != PodPhase::Active || pod.network != PodNetwork::Own {
         return false;
     }

@@ -10,6 +10,7 @@ use kinds::{Kind, ObjectKey};
 use super::binding::bind_service;
 use super::networks::{add_sans, remote_identities};
 use super::workload_entry::has_workload;
+use crate::finding::Code;
 use crate::index::budget::Charges;
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{AddressIndex, Derivation, SelectorIndex, Table, Work};
@@ -158,10 +159,20 @@ impl Component for Services {
                 && !state.remote.shared.has_remote_members(name);
             if is_unmatched {
                 let problem = unmatched_selector("spec.selector", &service.selector);
-                add_finding(findings, name.key(Kind::Service), problem);
+                add_finding(
+                    findings,
+                    Code::NoMatchingWorkload,
+                    name.key(Kind::Service),
+                    problem,
+                );
             }
             for problem in missing_target_ports(state, name, service) {
-                add_finding(findings, name.key(Kind::Service), problem);
+                add_finding(
+                    findings,
+                    Code::UnknownPort,
+                    name.key(Kind::Service),
+                    problem,
+                );
             }
         }
     }

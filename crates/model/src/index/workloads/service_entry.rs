@@ -21,6 +21,7 @@ use self::resources::EntryResources;
 use super::addresses::single_ip;
 use super::hosts::owned_hosts;
 use super::workload_entry::has_workload;
+use crate::finding::Code;
 use crate::index::engine::{AddressIndex, LabelIndex, Links, SelectorIndex, Table, Work};
 use crate::index::findings::{Findings, add_finding, unmatched_selector};
 use crate::index::state::{Change, Component, State};
@@ -278,14 +279,24 @@ impl Component for ServiceEntries {
     fn check(&self, state: &State, findings: &mut Findings) {
         if let Some(ranges) = state.mesh().auto_allocate {
             for (name, problem) in self.listed.problems(ranges) {
-                add_finding(findings, name.key(Kind::ServiceEntry), problem);
+                add_finding(
+                    findings,
+                    Code::Conflict,
+                    name.key(Kind::ServiceEntry),
+                    problem,
+                );
             }
         }
         for (name, entry) in self.objects.iter() {
             if !entry.selector.is_empty() && !has_workload(state, &name.namespace, &entry.selector)
             {
                 let problem = unmatched_selector("spec.workloadSelector", &entry.selector);
-                add_finding(findings, name.key(Kind::ServiceEntry), problem);
+                add_finding(
+                    findings,
+                    Code::NoMatchingWorkload,
+                    name.key(Kind::ServiceEntry),
+                    problem,
+                );
             }
         }
     }

@@ -4,6 +4,7 @@
 use kinds::ObjectKey;
 use kinds::restriction::resembles;
 
+use crate::finding::Code;
 use crate::index::findings::{Findings, add_finding};
 use crate::object::{Labels, Problem};
 
@@ -20,6 +21,7 @@ pub(super) fn check(object: impl Fn() -> ObjectKey, labels: &Labels, findings: &
         };
         add_finding(
             findings,
+            Code::NoEffect,
             object(),
             Problem::new(format!("metadata.labels[{key:?}]"), reason),
         );
@@ -31,6 +33,7 @@ pub(super) fn report_unavailable(pod: ObjectKey, findings: &mut Findings) {
                   had one of the UDP ports 2373 to 2377 first";
     add_finding(
         findings,
+        Code::Unprotected,
         pod,
         Problem::new(format!("metadata.labels[{LABEL:?}]"), reason),
     );

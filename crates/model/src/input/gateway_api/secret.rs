@@ -7,6 +7,7 @@ use proto::waypoint as wire;
 use rustls::crypto::aws_lc_rs::sign::any_supported_type;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::extensions::GeneralName;
+use x509_parser::time::ASN1Time;
 
 use super::pem_files;
 use crate::input::route::specificity;
@@ -20,6 +21,7 @@ pub(crate) struct KeyPair {
     pub message: wire::GatewaySecret,
     /// The hosts that the certificate is for, in lower case.
     names: Vec<String>,
+    pub not_after: ASN1Time,
 }
 
 impl KeyPair {
@@ -79,6 +81,7 @@ pub(crate) fn key_pair(secret: &kinds::Secret) -> Result<KeyPair, String> {
             key: pem_files::encode_key(&private_key),
         },
         names: host_names(&leaf),
+        not_after: leaf.validity().not_after,
     })
 }
 

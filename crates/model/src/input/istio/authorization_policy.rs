@@ -14,12 +14,12 @@
 //! traffic. The policy's status condition reports this. The whole rule goes along for waypoints, whose requests are then
 //! exempt. [`fail_closed`] handles errors that affect the whole policy.
 
-mod accounts;
 pub(crate) mod callers;
 pub(crate) mod cidr_groups;
 mod fail_closed;
 mod lint;
 mod matching;
+pub(crate) mod named;
 pub(crate) mod status;
 pub(crate) mod values;
 mod waypoint;
@@ -29,7 +29,6 @@ use std::ops::Range;
 
 use proto::{security as wire, waypoint as wp};
 
-pub(crate) use self::accounts::NamedAccount;
 use self::cidr_groups::UsableGroups;
 use self::matching::ClauseEntry;
 use crate::input::istio::defects::summary;
@@ -63,8 +62,8 @@ pub struct Policy {
     pub(crate) stricter: Option<String>,
     /// Why a fail-closed substitute is enforced in its place.
     pub invalid: Option<String>,
-    /// The service accounts that its sources name without wildcards.
-    pub(crate) accounts: Vec<NamedAccount>,
+    /// The values that are compared with the mesh, to find mistakes.
+    pub(crate) named: Vec<named::NamedValue>,
 }
 
 /// The rules of a DENY policy with `httpOnlyDeny: IGNORE`.
@@ -180,7 +179,7 @@ fn translate_intact(
         for_gateways: None,
         stricter: None,
         invalid: None,
-        accounts: accounts::collect(spec, namespace),
+        named: named::collect(spec, namespace),
     };
     let mut problems = target_warnings(references(spec), namespace);
     problems.extend_from_slice(warnings);

@@ -43,7 +43,7 @@ pub(crate) struct DestinationRule {
     pub selects_clients: bool,
     /// The top-level traffic policy.
     policy: TrafficPolicy,
-    subsets: BTreeMap<String, Subset>,
+    pub(crate) subsets: BTreeMap<String, Subset>,
     /// Why all traffic to the host is blocked; empty if it is not.
     block_reason: String,
     /// The fields that switch off the verification of servers.
@@ -73,8 +73,8 @@ struct PortSettings {
 
 /// A subset of a host's endpoints.
 #[derive(Debug, Clone, PartialEq)]
-struct Subset {
-    labels: Labels,
+pub(crate) struct Subset {
+    pub(crate) labels: Labels,
     policy: TrafficPolicy,
 }
 

@@ -9,6 +9,7 @@ mod cors;
 mod delegation;
 mod headers;
 mod l4;
+pub(crate) mod lint;
 mod matching;
 mod redirect_rewrite;
 mod retry;

@@ -181,6 +181,9 @@ fn a_deny_rule_for_http_is_reported_if_it_reaches_a_tcp_listener() {
         );
         let mut instance = pod("shop/edge", "gateway");
         instance["metadata"]["labels"] = selector["matchLabels"].clone();
+        let mut policy = policy;
+        policy["metadata"]["annotations"] =
+            json!({"culvert.io/suppress-findings": "PortNeverMatches, MissingAuthentication"});
         apply(&mut index, &[http_gateway(), instance, policy]);
         assert_eq!(findings(&index), [""; 0]);
         apply(

@@ -532,7 +532,12 @@ fn objects_that_cover_every_service_are_limited() {
             cluster(&objects).findings(kind, &format!("acme/o{:03}", count - 1))
         };
 
-        assert_eq!(findings(limit), "", "{kind}");
+        assert!(
+            findings(limit)
+                .lines()
+                .all(|line| line.contains("also routes")),
+            "{kind}"
+        );
         assert!(findings(limit + 1).contains(&limit.to_string()), "{kind}");
     }
 }

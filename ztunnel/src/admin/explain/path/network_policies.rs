@@ -3,10 +3,11 @@
 
 use std::net::SocketAddr;
 
-use admin_api::ztunnel::{Hop, Transport};
+use admin_api::ztunnel::Hop;
 use network_policy::{Direction, Flow, Verdict};
 
-use super::{PathTracer, is_in_mesh};
+use super::PathTracer;
+use crate::admin::explain::apply_network_policies;
 use crate::route::Route;
 use crate::route::egress::Egress;
 
@@ -25,27 +26,7 @@ impl PathTracer<'_> {
             port: to.port(),
         };
 
-        for direction in Direction::BOTH {
-            match store.network_policies().evaluate(&flow, direction) {
-                Verdict::NotIsolated => {}
-                Verdict::Allowed(policy) => {
-                    hop.verdict.policies.push(format!("NetworkPolicy {policy}"))
-                }
-                Verdict::Denied(denial) => {
-                    let subject = store.workload_by_ip(network, flow.subject(direction).ip);
-                    let is_captured = subject.is_some_and(|pod| {
-                        is_in_mesh(pod)
-                            && (pod.udp_tunnel || self.protocol == network_policy::Protocol::Tcp)
-                    });
-                    hop.verdict.allowed = false;
-                    hop.verdict.reason = denial.to_string();
-                    if hop.transport == Transport::Plain && !is_captured {
-                        hop.verdict.reason += ", if the CNI enforces it";
-                    }
-                    break;
-                }
-            }
-        }
+        apply_network_policies(self.ctx, &flow, &hop.transport, &mut hop.verdict);
         hop
     }
 

@@ -16,7 +16,7 @@ impl PathTracer<'_> {
         let store = self.ctx.store;
         let input = UdpInput {
             source: self.source,
-            client: SocketAddr::new(self.source_ip(), 0),
+            client: SocketAddr::new(self.source_ip(), self.seed as u16),
             destination: self.destination,
             endpoint: None,
             was_tunnelled: &|_| false,

@@ -92,7 +92,7 @@ impl Fixture {
         self.reconcile()
     }
 
-    fn findings(&self) -> Vec<Problem> {
+    fn findings(&self) -> Vec<crate::finding::Finding> {
         let gateway = Arc::clone(&self.state.gateways[&self.gateway]);
         lints::check(&Object::Gateway(gateway), None)
     }

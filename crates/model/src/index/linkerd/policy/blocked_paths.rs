@@ -7,6 +7,7 @@ use kinds::{Kind, ObjectKey};
 use linkerd_policy::{Authentication, IdentityMatch, Source};
 
 use super::{pod_policies, policy_resources};
+use crate::finding::Code;
 use crate::index::findings::{Findings, add_finding};
 use crate::index::linkerd::workload::is_enrolled;
 use crate::index::routes::hops::{WaypointHop, waypoint_hops};
@@ -68,7 +69,7 @@ pub(super) fn check(state: &State, findings: &mut Findings) {
         check_backends(state, &protected, &mut found);
     }
     for (object, problem) in found {
-        add_finding(findings, object, problem);
+        add_finding(findings, Code::RuleTooBroad, object, problem);
     }
 }
 

@@ -8,6 +8,7 @@ use kinds::{Kind, ObjectKey};
 use linkerd_policy::{MAX_SERVERS, NamespacePolicies, Resource, ServerRoute, Source, WorkloadKind};
 
 use super::{pod_policies, policy_resources};
+use crate::finding::Code;
 use crate::index::findings::Findings;
 use crate::index::state::State;
 use crate::index::workloads::binding::bind_service;
@@ -134,7 +135,10 @@ pub(crate) fn check_linkerd_policies(state: &State, findings: &mut Findings) {
         }
     }
     for (key, problem) in found {
-        findings.entry(key).or_default().push(problem);
+        findings
+            .entry(key)
+            .or_default()
+            .push(Code::NotAccepted.of(problem));
     }
 }
 

@@ -8,6 +8,7 @@ use std::sync::Arc;
 use kinds::network_policies::GATEWAY_LABEL;
 use network_policy::{Endpoint, Policy, Rule};
 
+use crate::finding::Code;
 use crate::index::findings::{Findings, add_finding};
 use crate::index::routes::hops::{WaypointHop, waypoint_hops};
 use crate::index::state::State;
@@ -26,7 +27,12 @@ pub(super) fn check(state: &State, findings: &mut Findings) {
             let reason = format!(
                 "NetworkPolicy {policy} denies the waypoint {waypoint} at the pods of Service {backend}; give that Service the same waypoint"
             );
-            add_finding(findings, hop.route, Problem::new(hop.field, reason));
+            add_finding(
+                findings,
+                Code::TunnelBlocked,
+                hop.route,
+                Problem::new(hop.field, reason),
+            );
         }
     }
 }

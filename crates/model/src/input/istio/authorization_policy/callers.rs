@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Whether a policy decides differently behind a waypoint, depending on the node's ztunnel.
+//! What a policy decides for a proxy as its client, and whether that depends on the node's ztunnel behind a waypoint.
 //!
 //! Istio's ztunnel sees only the waypoint as the source. Culvert's also sees the caller that the waypoint reports: a source
 //! condition holds if either of them meets it, and an exclusion applies to both.
@@ -31,33 +31,7 @@ enum Effect {
 }
 
 fn effect(matcher: &Match, waypoint: &SpiffeId) -> Effect {
-    // For each field, whether it lists the waypoint; None if it is not set.
-    let listed = |namespaces: &[StringMatch],
-                  principals: &[StringMatch],
-                  accounts: &[ServiceAccountMatch]| {
-        let texts = |values: &[StringMatch], text| {
-            (!values.is_empty()).then(|| values.iter().any(|value| matches(value, text)))
-        };
-        let is_account = |value: &ServiceAccountMatch| {
-            value.namespace == waypoint.namespace()
-                && value.service_account == waypoint.service_account()
-        };
-        [
-            texts(namespaces, waypoint.namespace()),
-            texts(principals, waypoint.principal()),
-            (!accounts.is_empty()).then(|| accounts.iter().any(is_account)),
-        ]
-    };
-    let included = listed(
-        &matcher.namespaces,
-        &matcher.principals,
-        &matcher.service_accounts,
-    );
-    let excluded = listed(
-        &matcher.not_namespaces,
-        &matcher.not_principals,
-        &matcher.not_service_accounts,
-    );
+    let [included, excluded] = listed(matcher, waypoint);
     let addresses = [
         &matcher.source_ips,
         &matcher.not_source_ips,
@@ -77,6 +51,89 @@ fn effect(matcher: &Match, waypoint: &SpiffeId) -> Effect {
     } else {
         Effect::Otherwise
     }
+}
+
+/// For each field that includes sources, and each that excludes some: whether it lists the identity, or `None` if it is not set.
+fn listed(matcher: &Match, identity: &SpiffeId) -> [[Option<bool>; 3]; 2] {
+    let listed = |namespaces: &[StringMatch],
+                  principals: &[StringMatch],
+                  accounts: &[ServiceAccountMatch]| {
+        let texts = |values: &[StringMatch], text| {
+            (!values.is_empty()).then(|| values.iter().any(|value| matches(value, text)))
+        };
+        let is_account = |value: &ServiceAccountMatch| {
+            value.namespace == identity.namespace()
+                && value.service_account == identity.service_account()
+        };
+        [
+            texts(namespaces, identity.namespace()),
+            texts(principals, identity.principal()),
+            (!accounts.is_empty()).then(|| accounts.iter().any(is_account)),
+        ]
+    };
+    let included = listed(
+        &matcher.namespaces,
+        &matcher.principals,
+        &matcher.service_accounts,
+    );
+    let excluded = listed(
+        &matcher.not_namespaces,
+        &matcher.not_principals,
+        &matcher.not_service_accounts,
+    );
+    [included, excluded]
+}
+
+/// A client of which only the identity and the port that it calls are known.
+#[derive(Clone, Copy)]
+pub(crate) struct Client<'a> {
+    pub identity: &'a SpiffeId,
+    pub port: u16,
+}
+
+/// Whether a policy matches such a client.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub(crate) enum Certainty {
+    Never,
+    ByAddress,
+    Always,
+}
+
+pub(crate) fn certainty(policy: &Authorization, client: Client<'_>) -> Certainty {
+    let port = u32::from(client.port);
+    let of_match = |matcher: &Match| {
+        let [included, excluded] = listed(matcher, client.identity);
+        let has_port = (matcher.destination_ports.is_empty()
+            || matcher.destination_ports.contains(&port))
+            && !matcher.not_destination_ports.contains(&port);
+        let addresses = [
+            &matcher.source_ips,
+            &matcher.not_source_ips,
+            &matcher.destination_ips,
+            &matcher.not_destination_ips,
+        ];
+        // As in Istio, an empty entry matches nothing.
+        if included.contains(&Some(false))
+            || excluded.contains(&Some(true))
+            || !has_port
+            || *matcher == Match::default()
+        {
+            Certainty::Never
+        } else if addresses.iter().all(|list| list.is_empty()) {
+            Certainty::Always
+        } else {
+            Certainty::ByAddress
+        }
+    };
+
+    let rules = policy.rules.iter().map(|rule| {
+        let clauses = rule
+            .clauses
+            .iter()
+            .filter_map(|clause| clause.matches.iter().map(of_match).max());
+        clauses.min().unwrap_or(Certainty::Always)
+    });
+    rules.max().unwrap_or(Certainty::Never)
 }
 
 fn matches(value: &StringMatch, text: &str) -> bool {

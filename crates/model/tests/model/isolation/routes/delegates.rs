@@ -36,7 +36,7 @@ fn leaf(rules: &[Value]) -> Value {
 
 fn leaf_of(rules: usize) -> Value {
     leaf(&times(rules, |n| {
-        rule(&[prefix(&format!("/acme/{n}"))], "api")
+        rule(&[prefix(&format!("/acme/{n:03}"))], "api")
     }))
 }
 

@@ -1,0 +1,230 @@
+// SPDX-License-Identifier: Apache-2.0
+//! `ambient connectivity test`: starts pods in a temporary namespace, and checks what their calls get.
+//!
+//! The pods run `redirect test-app` from the node agent's image. [`plan`] has the objects and the calls.
+
+mod plan;
+
+use std::collections::BTreeMap;
+use std::time::{Duration, Instant};
+
+use admin_api::test_app::{CONTROL_PORT, CallResult};
+use clap::{Args, Subcommand};
+use serde_json::Value;
+
+use self::plan::{Call, Plan};
+use super::check::{self, Finding, Level};
+use super::{QueryArgs, duration};
+use crate::client::admin::{AdminRequest, Error};
+use crate::client::concurrently;
+use crate::client::kubectl::{Cluster, NAMESPACES, name};
+use crate::client::port::Port;
+use crate::kubernetes::{Object, Pod};
+use crate::output::{CommandResult, note};
+
+const RETRY_INTERVAL: Duration = Duration::from_millis(500);
+
+#[derive(Debug, Subcommand)]
+pub(crate) enum Action {
+    /// Checks DNS, tunnels between nodes, identities, policies and a waypoint; exit status 1 if a check fails
+    #[command(
+        after_help = "Examples:\n  ambient connectivity test\n  ambient connectivity test --max-nodes 20 --keep\n\nIt changes nothing outside its namespace, which it creates and deletes."
+    )]
+    Test(Arguments),
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct Arguments {
+    /// The namespace to create; it must not exist. Default: culvert-test-NUMBER
+    #[arg(short, long, value_parser = name)]
+    namespace: Option<String>,
+    /// The most nodes that get a pod
+    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=500))]
+    max_nodes: u16,
+    /// How long to wait for the pods, and then for each group of checks to pass
+    #[arg(long, default_value = "2m", value_parser = duration)]
+    timeout: Duration,
+    /// Do not delete the namespace
+    #[arg(long)]
+    keep: bool,
+    #[command(flatten)]
+    args: QueryArgs,
+}
+
+pub(crate) fn run(Action::Test(arguments): &Action) -> CommandResult {
+    let ztunnels = &arguments.args.ztunnels;
+    let cluster = &ztunnels.cluster;
+    if !ztunnels.uses_cluster() {
+        return Err(Error::new("--ztunnel", "the test needs a cluster"));
+    }
+    let mut agents = ztunnels.mesh_pods()?.agents;
+    agents.dedup_by(|a, b| a.node == b.node);
+    agents.truncate(arguments.max_nodes.into());
+    if agents.is_empty() {
+        return Err(Error::new(
+            "connectivity test",
+            "no node agent was found; run `ambient check`",
+        ));
+    }
+
+    let generated = || {
+        format!(
+            "culvert-test-{}",
+            time::OffsetDateTime::now_utc().unix_timestamp_nanos() / 1000 % 1_000_000
+        )
+    };
+    let namespace = &arguments.namespace.clone().unwrap_or_else(generated);
+    if cluster.find::<Object>(NAMESPACES, namespace)?.is_some() {
+        return Err(Error::new(
+            format_args!("namespace {namespace}"),
+            "it exists, and the test deletes its namespace; choose another",
+        ));
+    }
+
+    let plan = Plan {
+        namespace,
+        agents: &agents,
+        revision: ztunnels.revision(),
+    };
+    cluster.apply::<Value>(&plan.namespace())?;
+    note(format_args!(
+        "testing in the namespace {namespace}; if you interrupt the test, delete it"
+    ));
+    let findings = Test {
+        cluster,
+        plan,
+        timeout: arguments.timeout,
+    }
+    .run();
+    if !arguments.keep
+        && let Err(error) = cluster.delete(&format!("{NAMESPACES}/{namespace}"))
+    {
+        note(error);
+    }
+    Ok(check::render(&findings?, arguments.args.output))
+}
+
+struct Test<'t> {
+    cluster: &'t Cluster,
+    plan: Plan<'t>,
+    timeout: Duration,
+}
+
+impl Test<'_> {
+    fn run(&self) -> Result<Vec<Finding>, Error> {
+        let plan = &self.plan;
+        self.apply(&plan.objects())?;
+        let mut addresses = BTreeMap::new();
+        let mut findings = self.until_passed(|| self.pods(&mut addresses));
+        if check::is_healthy(&findings) {
+            findings.extend(self.calls("ztunnel", &plan.calls(&addresses)));
+        }
+        if !check::is_healthy(&findings) {
+            return Ok(findings);
+        }
+
+        match self.cluster.items::<Object>(&format!(
+            "/apis/gateway.networking.k8s.io/v1/namespaces/{}/gateways",
+            plan.namespace
+        )) {
+            Err(error) if error.cause.contains("(NotFound)") => {
+                findings.push(Finding::new(
+                    "waypoint",
+                    Level::Warning,
+                    "not tested: the cluster has no Gateway API".to_owned(),
+                ));
+            }
+            _ => {
+                self.apply(&plan.waypoint_objects())?;
+                findings.extend(self.calls("waypoint", &plan.waypoint_calls()));
+            }
+        }
+        Ok(findings)
+    }
+
+    fn apply(&self, objects: &[Value]) -> Result<(), Error> {
+        objects
+            .iter()
+            .try_for_each(|object| self.cluster.apply::<Value>(object).map(drop))
+    }
+
+    /// All checks must pass in one round, so that a path that is broken for everyone cannot count as a denial.
+    fn until_passed(&self, mut round: impl FnMut() -> Vec<Finding>) -> Vec<Finding> {
+        let start = Instant::now();
+        loop {
+            let findings = round();
+            if check::is_healthy(&findings) || start.elapsed() >= self.timeout {
+                return findings;
+            }
+            std::thread::park_timeout(RETRY_INTERVAL);
+        }
+    }
+
+    /// Checks the kubelet's probes, and notes each pod's address.
+    fn pods(&self, addresses: &mut BTreeMap<String, String>) -> Vec<Finding> {
+        let pods: Vec<Pod> = match self
+            .cluster
+            .items(&format!("{NAMESPACES}/{}/pods", self.plan.namespace))
+        {
+            Ok(pods) => pods,
+            Err(error) => return vec![Finding::new("pods", Level::Failure, error.to_string())],
+        };
+        addresses.extend(
+            pods.iter()
+                .map(|pod| (pod.metadata.name.clone(), pod.status.pod_ip.clone())),
+        );
+        let unready = Vec::from_iter(pods.iter().filter(|pod| !pod.is_ready()).map(|pod| {
+            let message = format!(
+                "{} on {} is {} and not ready; repeat with --keep, and read its events",
+                pod.metadata.name, pod.spec.node_name, pod.status.phase
+            );
+            Finding::new("pods", Level::Failure, message)
+        }));
+        if unready.is_empty() {
+            vec![Finding::new(
+                "pods",
+                Level::Ok,
+                format!("{} pods start and pass their probes", pods.len()),
+            )]
+        } else {
+            unready
+        }
+    }
+
+    fn calls(&self, category: &str, calls: &[Call]) -> Vec<Finding> {
+        let clients = BTreeMap::from_iter(calls.iter().map(|call| {
+            (
+                &call.client,
+                Port::of_pod(
+                    self.cluster,
+                    self.plan.namespace,
+                    &call.client,
+                    CONTROL_PORT,
+                ),
+            )
+        }));
+        let check = |call: &Call| {
+            let url = String::from_iter(form_urlencoded::byte_serialize(call.url.as_bytes()));
+            let actual =
+                match clients[&call.client].json(AdminRequest::Get(&format!("/call?url={url}"))) {
+                    Ok(result) if call.expected.is(&result) => {
+                        return Finding::new(category, Level::Ok, call.claim.clone());
+                    }
+                    Ok(CallResult::Response { status, body }) => {
+                        format!("status {status} with the body {body:?}")
+                    }
+                    Ok(CallResult::Closed(error) | CallResult::Failed(error)) => error,
+                    Err(error) => error.to_string(),
+                };
+            Finding::new(
+                category,
+                Level::Failure,
+                format!(
+                    "expected that {}, but {} from the pod {} gives: {actual}",
+                    call.claim, call.url, call.client
+                ),
+            )
+        };
+        self.until_passed(|| concurrently(calls, check))
+    }
+}

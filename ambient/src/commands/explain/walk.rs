@@ -1,0 +1,245 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Passes a call from each proxy to the next, along every backend and workload that a proxy may pick.
+
+use std::net::SocketAddr;
+
+use admin_api::explain::{Call, Decision, Payload, Protocol, Report};
+use admin_api::ztunnel::{self, Hop, HopTarget, Transport, WorkloadSummary};
+
+use super::path::{Path, Step, mark_retried};
+use super::site::{Dial, Site, ask, single};
+use super::{Options, legacy};
+use crate::client::admin::Error;
+use crate::client::proxies::{Proxies, Proxy};
+use crate::client::ztunnels::Ztunnels;
+
+/// Also ends a loop of routes.
+const MAX_HOPS: usize = 64;
+
+pub(super) struct Walk<'w> {
+    options: &'w Options,
+    /// The response of the client's ztunnel.
+    predicted: &'w ztunnel::Explanation,
+    hops: usize,
+}
+
+impl<'w> Walk<'w> {
+    pub(super) fn new(options: &'w Options, predicted: &'w ztunnel::Explanation) -> Self {
+        Self {
+            options,
+            predicted,
+            hops: 0,
+        }
+    }
+
+    /// A ztunnel does not know what its client sends.
+    pub(super) fn depart(
+        &mut self,
+        site: &Site<'_>,
+        mut departure: Report,
+        payload: &Payload,
+    ) -> Vec<Path> {
+        for call in departure
+            .decisions
+            .iter_mut()
+            .flat_map(|decision| &mut decision.next)
+        {
+            call.payload = payload.clone();
+        }
+        self.follow(site, None, Ok(departure))
+    }
+
+    /// The paths that start with a proxy's report on `call`. There is at least one.
+    pub(super) fn follow(
+        &mut self,
+        site: &Site<'_>,
+        call: Option<&Call>,
+        report: Result<Report, Error>,
+    ) -> Vec<Path> {
+        let report = match (report, call.and_then(|call| call.cluster.as_ref())) {
+            (Err(error), _) => single(Decision::unknown(error)),
+            (Ok(report), _) if report.decisions.is_empty() => {
+                single(Decision::unknown("the proxy has reported no decision"))
+            }
+            (Ok(report), Some(cluster))
+                if !report.cluster.is_empty() && report.cluster != *cluster =>
+            {
+                single(Decision::unknown(format_args!(
+                    "the context for cluster {cluster} is that of cluster {}",
+                    report.cluster
+                )))
+            }
+            (Ok(report), _) => report,
+        };
+
+        let mut paths = Vec::new();
+        for mut decision in report.decisions {
+            let tails = match decision.next.take().filter(|_| decision.allowed) {
+                Some(next) => self.send(site, *next),
+                None => vec![Path::default()],
+            };
+            let step = Step {
+                hop: call.map(|call| call.hop.clone()),
+                cluster: call.and_then(|call| call.cluster.clone()),
+                decision,
+                last_failure: report.last_failure.clone(),
+            };
+            paths.extend(tails.into_iter().map(|tail| tail.after(step.clone())));
+        }
+        mark_retried(&mut paths);
+        paths
+    }
+
+    fn send(&mut self, site: &Site<'_>, call: Call) -> Vec<Path> {
+        self.hops += 1;
+        if self.hops > MAX_HOPS {
+            return self.follow(
+                site,
+                Some(&call),
+                Err(Error::new(
+                    "the rest",
+                    format_args!("the paths have more than {MAX_HOPS} hops, or a loop"),
+                )),
+            );
+        }
+        if call.is_captured
+            && let Some((source, to)) = call.source_ip.zip(call.address())
+        {
+            let dial = Dial {
+                source: &source.to_string(),
+                host: &to.ip().to_string(),
+                port: Some(to.port()),
+                protocol: call.payload.protocol,
+            };
+            return match site.depart(dial) {
+                Ok(explanation) => self.depart(
+                    site,
+                    explanation.departure.unwrap_or_default(),
+                    &call.payload,
+                ),
+                Err(error) => self.follow(site, Some(&call), Err(error)),
+            };
+        }
+        let Some(cluster) = &call.cluster else {
+            return self.arrive(site, call);
+        };
+
+        let proxies = self.proxies_of(cluster, &site.proxies.ztunnels);
+        match Site::new(&proxies, None) {
+            Ok(remote) => self.arrive(&remote, call),
+            Err(error) => {
+                let target =
+                    format!("cluster {cluster}, which needs --remote-context {cluster}=CONTEXT");
+                self.follow(
+                    site,
+                    Some(&call),
+                    Err(Error::new(
+                        target,
+                        error.cause.lines().last().unwrap_or_default(),
+                    )),
+                )
+            }
+        }
+    }
+
+    /// A context that is given without a cluster's name is tried for any.
+    fn proxies_of(&self, cluster: &str, local: &Ztunnels) -> Proxies {
+        let mut given = self.options.remote_context.iter();
+        let named = given
+            .clone()
+            .find_map(|entry| entry.strip_prefix(cluster)?.strip_prefix('='));
+        let context = named
+            .or(given.find(|entry| !entry.contains('=')).map(String::as_str))
+            .unwrap_or(cluster);
+        Ztunnels::of_cluster(
+            local.cluster.other(None, Some(context)),
+            local.system_namespace.clone(),
+            None,
+        )
+        .into()
+    }
+
+    fn arrive(&mut self, site: &Site<'_>, mut call: Call) -> Vec<Path> {
+        let pod = call.hop.server.clone().unwrap_or_default();
+        let report = match &call.hop.to {
+            HopTarget::Endpoint => at_endpoint(site, &pod, &mut call),
+            HopTarget::Outside => at_outside_address(site, &mut call),
+            HopTarget::Gateway => site.at_east_west_gateway(&call),
+            HopTarget::Waypoint | HopTarget::Ingress => {
+                site.with_admin_of(&pod.workload, |admin| match ask(admin, &call) {
+                    Err(error) if error.is_unknown_route() => {
+                        legacy::at_waypoint(admin, &call, self.predicted)
+                    }
+                    report => report,
+                })
+            }
+            HopTarget::Other(kind) => Err(Error::new(
+                kind,
+                "this version of ambient does not know such a hop",
+            )),
+        };
+        self.follow(site, Some(&call), report)
+    }
+}
+
+/// If the pod is an ingress gateway, the call goes on to its listener.
+fn at_endpoint(site: &Site<'_>, pod: &WorkloadSummary, call: &mut Call) -> Result<Report, Error> {
+    let report = match site.at_pod(call) {
+        Err(error) if error.is_unknown_route() => legacy::at_pod(call),
+        report => report?,
+    };
+    let is_admitted = report
+        .decisions
+        .iter()
+        .all(|decision| decision.allowed && decision.unchecked.is_empty());
+    if !is_admitted || !site.is_ingress_gateway(pod) {
+        return Ok(report);
+    }
+
+    call.hop.to = HopTarget::Ingress;
+    let hop = Hop {
+        address: call.authority().to_owned(),
+        ..Hop::default()
+    };
+    site.with_admin_of(&pod.workload, |admin| {
+        ask(
+            admin,
+            &Call {
+                hop,
+                ..call.clone()
+            },
+        )
+    })
+}
+
+/// The address of a load balancer may lead back to an ingress gateway.
+fn at_outside_address(site: &Site<'_>, call: &mut Call) -> Result<Report, Error> {
+    if call.hop.verdict.allowed
+        && let Some(address) = call.address()
+        && let Some(gateway) = site.ingress_gateway_at(address.ip())?
+    {
+        *call = to_listener(&gateway, address.port(), call.clone());
+        return ask(gateway.admin(), call);
+    }
+    Ok(single(call.hop.verdict.clone().into()))
+}
+
+/// The call at the port that a gateway's Service exposes.
+pub(super) fn to_listener(gateway: &Proxy, port: u16, call: Call) -> Call {
+    let hop = Hop {
+        transport: if call.payload.protocol == Some(Protocol::Https) {
+            Transport::Tls
+        } else {
+            Transport::Plain
+        },
+        to: HopTarget::Ingress,
+        server: Some(WorkloadSummary {
+            workload: gateway.name(),
+            node: gateway.node.clone(),
+            ..WorkloadSummary::default()
+        }),
+        address: SocketAddr::from(([0; 4], port)).to_string(),
+        ..Hop::default()
+    };
+    Call { hop, ..call }
+}

@@ -1,0 +1,208 @@
+// SPDX-License-Identifier: Apache-2.0
+//! `POST /debug/explain`: a proxy gets a [`Call`], and reports what it would do with it. Each of its decisions ends the call, or
+//! has the call for the next proxy.
+
+use std::net::{IpAddr, SocketAddr};
+
+use serde::{Deserialize, Serialize};
+
+use crate::ztunnel::Hop;
+
+/// A hypothetical connection, request or flow, as it arrives at the end of a hop.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Call {
+    pub hop: Hop,
+    pub source_ip: Option<IpAddr>,
+    /// Set if the hop ends in another cluster.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub cluster: Option<String>,
+    /// Whether the sender's ztunnel captures it, and so decides the hop.
+    pub is_captured: bool,
+    pub claims: TunnelClaims,
+    pub payload: Payload,
+}
+
+impl Call {
+    /// `None` if the hop ends at a host name.
+    pub fn address(&self) -> Option<SocketAddr> {
+        self.hop.address.parse().ok()
+    }
+
+    /// What the client asks the proxy for.
+    pub fn authority(&self) -> &str {
+        self.hop.authority.as_ref().unwrap_or(&self.hop.address)
+    }
+
+    pub fn client(&self) -> SocketAddr {
+        SocketAddr::new(self.source_ip.unwrap_or(IpAddr::from([0; 4])), 0)
+    }
+}
+
+/// What a proxy says in its CONNECT request.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct TunnelClaims {
+    /// The address of a waypoint's client.
+    pub caller_address: Option<IpAddr>,
+    /// The digest of the endpoint's request rules that a waypoint has enforced.
+    pub enforced_rules: Option<u64>,
+    /// For an east-west gateway: the proxy that the call has passed.
+    pub passed: Option<Passed>,
+    /// For an east-west gateway: the endpoint that the client has picked.
+    pub endpoint: Option<String>,
+}
+
+/// A kind of L7 proxy.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub enum Passed {
+    Waypoint,
+    IngressGateway,
+}
+
+/// What the client sends. The request counts where a proxy reads HTTP, and its host is also the TLS server name.
+#[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct Payload {
+    /// `None` for whatever the port declares.
+    pub protocol: Option<Protocol>,
+    pub method: String,
+    pub path: String,
+    /// Names and values.
+    pub headers: Vec<(String, String)>,
+}
+
+impl Payload {
+    /// The `Host` header.
+    pub fn authority(&self) -> &str {
+        let host = self
+            .headers
+            .iter()
+            .find(|(name, _)| name.eq_ignore_ascii_case("host"));
+        host.map_or("", |(_, value)| value)
+    }
+
+    /// The host without its port, unless it is an address.
+    pub fn server_name(&self) -> Option<&str> {
+        let host = self.authority().split(':').next()?;
+        let is_name = !host.is_empty() && !host.starts_with('[') && host.parse::<IpAddr>().is_err();
+        is_name.then_some(host)
+    }
+}
+
+/// The application's protocol.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
+#[serde(rename_all = "lowercase")]
+pub enum Protocol {
+    Http,
+    Https,
+    /// Anything else over TCP.
+    Tcp,
+    Udp,
+}
+
+/// What one proxy would do.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Report {
+    /// The proxy's own cluster.
+    pub cluster: String,
+    /// One for each backend and workload that it picks from at random.
+    pub decisions: Vec<Decision>,
+    /// Set by an ingress gateway that has a route for the host and port.
+    pub serves_host: bool,
+    /// The last failure of this client's real calls to this destination.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub last_failure: Option<String>,
+}
+
+/// One result of a call at one proxy. A waypoint's `GET /debug/explain` has a single one.
+#[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub struct Decision {
+    pub allowed: bool,
+    /// The deciding rule, or why the call fails.
+    #[serde(rename = "why")]
+    pub reason: String,
+    /// The status of a response that the proxy sends itself.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub status: Option<u16>,
+    /// Set for a connect failure, after which the previous proxy tries another endpoint.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub is_retried: bool,
+    /// The method and path, if the proxy has evaluated a request.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub request: Option<String>,
+    /// The evaluated policies.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub policies: Vec<String>,
+    /// The ext_authz providers that must allow the request first, each with the matching rule.
+    #[serde(rename = "asks", skip_serializing_if = "Vec::is_empty")]
+    pub authorizers: Vec<String>,
+    /// The verdict if dry-run policies were enforced.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub dry_run: Option<String>,
+    /// Of an ingress gateway.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub listener: Option<String>,
+    /// The matching route rule.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub route: Option<String>,
+    /// NAMESPACE/HOST:PORT of the backend, or the proxy's own response.
+    #[serde(rename = "leadsTo", skip_serializing_if = "Option::is_none")]
+    pub destination: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub subset: Option<String>,
+    /// What could still refuse the call, and was not evaluated.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub unchecked: Vec<String>,
+    /// Caveats. The key is present even if there are none.
+    pub notes: Vec<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub next: Option<Box<Call>>,
+}
+
+impl Decision {
+    pub fn allowing(reason: impl ToString) -> Self {
+        Self {
+            allowed: true,
+            ..Self::refusing(reason)
+        }
+    }
+
+    pub fn refusing(reason: impl ToString) -> Self {
+        Self {
+            reason: reason.to_string(),
+            ..Self::default()
+        }
+    }
+
+    /// For a hop that nothing has evaluated.
+    pub fn unknown(cause: impl ToString) -> Self {
+        Self {
+            unchecked: vec![cause.to_string()],
+            ..Self::allowing("")
+        }
+    }
+
+    /// Sends the call on.
+    #[must_use]
+    pub fn followed_by(self, next: Call) -> Self {
+        Self {
+            next: Some(Box::new(next)),
+            ..self
+        }
+    }
+}
+
+impl From<crate::ztunnel::PolicyVerdict> for Decision {
+    fn from(verdict: crate::ztunnel::PolicyVerdict) -> Self {
+        Self {
+            allowed: verdict.allowed,
+            reason: verdict.reason,
+            policies: verdict.policies,
+            ..Self::default()
+        }
+    }
+}

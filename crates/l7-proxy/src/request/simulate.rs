@@ -1,0 +1,116 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The decisions on a hypothetical request. It passes the phases of a real one, which call [`route`] and [`forward`].
+
+use std::sync::Arc;
+
+use admin_api::explain::{Payload, Protocol};
+use http::{HeaderMap, Request, StatusCode, header};
+use l7_rules::route::{LocalAction, RouteAction};
+
+use super::attempt::Forwarder;
+use super::{LocalReply, RequestContext};
+use crate::body::{self, Source};
+use crate::connect;
+use crate::downstream::DownstreamConnection;
+use crate::failure::Failure;
+use crate::simulation::{Simulation, call_to};
+
+pub(crate) async fn simulate(
+    downstream: &Arc<DownstreamConnection>,
+    simulation: &Simulation,
+) -> Result<(), Failure> {
+    let Payload {
+        method,
+        path,
+        headers,
+        ..
+    } = &simulation.payload;
+    let mut request = Request::builder().method(method.as_str()).uri(path);
+    for (name, value) in headers {
+        request = request.header(name, value);
+    }
+    let request = request
+        .body(Source::Right(body::empty()))
+        .map_err(|error| Failure::ClientHttp(error.to_string().into()))?;
+
+    let request = Box::new(request.into_parts());
+    let mut ctx = RequestContext::new(downstream, &request.0);
+    ctx.filters.route_seed = Some(simulation.seed);
+    let reply = Box::pin(ctx.run(request, Ok(()))).await.err();
+
+    let trace = &mut *simulation.trace();
+    trace.decision.request = Some(format!("{method} {path}"));
+    ctx.record.decision().describe(&mut trace.decision);
+    if let Some(reply) = reply.filter(|_| trace.endpoints.is_empty()) {
+        reply.describe(&mut trace.decision);
+    }
+    Ok(())
+}
+
+/// Records the rule, and finds its other results.
+#[cold]
+pub(super) fn route<'p>(simulation: &Simulation, decide: impl Fn(u64) -> Option<RouteAction<'p>>) {
+    simulation.sample_routes(|seed| match decide(seed)? {
+        RouteAction::Forward(forward) => Some(Ok(std::ptr::from_ref(forward.destination))),
+        RouteAction::Local(LocalAction::Reject { reason, .. }) => Some(Err(reason.to_string())),
+        RouteAction::Local(_) => None,
+    });
+
+    let action = decide(simulation.seed);
+    let Some(rule) = action.as_ref().and_then(RouteAction::rule) else {
+        return;
+    };
+    simulation.trace().decision.route = Some(rule.name.to_string());
+    if rule.limit.is_some() {
+        simulation.note("the route has a rate limit, above which it responds 429");
+    }
+}
+
+/// Records the request that each endpoint would get. The reply counts only if there is none.
+pub(super) async fn forward(
+    forwarder: &Forwarder<'_>,
+    request: &Request<()>,
+    simulation: &Simulation,
+) -> LocalReply {
+    let destination = &forwarder.target.destination;
+    let endpoints = match simulation.sample_endpoints(destination, || forwarder.pick_untried(&[])) {
+        Ok(endpoints) => endpoints,
+        Err(failure) => return failure.into(),
+    };
+
+    for picked in endpoints {
+        let call = forwarder.resolve(picked).await.and_then(|mut endpoint| {
+            forwarder.authorize_endpoint(&mut endpoint, request)?;
+            connect::check_address(forwarder.proxy, destination, &endpoint)?;
+            Ok(call_to(
+                &forwarder.proxy.local,
+                &endpoint,
+                payload_of(request),
+            ))
+        });
+        simulation.trace().endpoints.push(call);
+    }
+    LocalReply::success(StatusCode::OK, HeaderMap::new(), "forwarded")
+}
+
+fn payload_of(request: &Request<()>) -> Payload {
+    let uri = request.uri();
+    let host = uri
+        .authority()
+        .map(|host| (header::HOST.to_string(), host.to_string()));
+    let headers = request.headers().iter().map(|(name, value)| {
+        (
+            name.to_string(),
+            String::from_utf8_lossy(value.as_bytes()).into_owned(),
+        )
+    });
+    Payload {
+        protocol: Some(Protocol::Http),
+        method: request.method().to_string(),
+        path: uri
+            .path_and_query()
+            .map_or("/", |path| path.as_str())
+            .to_owned(),
+        headers: host.into_iter().chain(headers).collect(),
+    }
+}

@@ -1,0 +1,126 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Objects of one namespace that decide the same thing. Each is reported with one of the others.
+
+use std::collections::BTreeMap;
+
+use kinds::Kind;
+
+use super::{Findings, add_finding};
+use crate::finding::Code;
+use crate::index::state::State;
+use crate::input::istio::target_refs::valid_keys;
+use crate::input::istio::telemetry::TelemetryScope;
+use crate::object::{NamespacedName, Problem};
+
+pub(super) fn check(state: &State, findings: &mut Findings) {
+    let mut report = |name: &NamespacedName, kind, field, reason: String| {
+        add_finding(
+            findings,
+            Code::Conflict,
+            name.key(kind),
+            Problem::new(field, reason),
+        )
+    };
+
+    let routes = state.routes.virtual_services.objects().iter();
+    let hosts = routes.flat_map(|(id, route)| {
+        route.hosts.iter().map(|host| Claim {
+            object: &id.name,
+            subject: host,
+            value: &id.name,
+        })
+    });
+    for_each_conflict(hosts, |name, host, other| {
+        report(
+            name,
+            Kind::VirtualService,
+            "spec.hosts",
+            format!("{other} also routes {host} in the mesh; the older one's rules come first"),
+        );
+    });
+
+    let mut scopes = Vec::new();
+    for (name, telemetry) in state.policy.telemetries.objects().iter() {
+        let claim = |subject| Claim {
+            object: name,
+            subject,
+            value: name,
+        };
+        match &telemetry.scope {
+            TelemetryScope::All => scopes.push(claim((None, None))),
+            TelemetryScope::Selected(labels) => scopes.push(claim((Some(labels), None))),
+            TelemetryScope::Targets(targets) => {
+                scopes.extend(valid_keys(targets).map(|target| claim((None, Some(target)))))
+            }
+        }
+    }
+    for_each_conflict(scopes, |name, _, other| {
+        report(
+            name,
+            Kind::Telemetry,
+            "spec",
+            format!("{other} has the same scope"),
+        )
+    });
+
+    let mut ports = Vec::new();
+    for (name, entry) in state.workloads.entries.objects().iter() {
+        for host in &entry.hosts {
+            ports.extend(entry.ports.iter().map(|port| Claim {
+                object: name,
+                subject: (host, port.port),
+                value: port.waypoint_protocol,
+            }));
+        }
+    }
+    for_each_conflict(ports, |name, (host, port), other| {
+        report(
+            name,
+            Kind::ServiceEntry,
+            "spec.ports",
+            format!("{other} declares another protocol for {host}:{port}"),
+        );
+    });
+}
+
+/// An object gives a value to a subject.
+struct Claim<'s, S, V> {
+    object: &'s NamespacedName,
+    subject: S,
+    value: V,
+}
+
+fn for_each_conflict<'s, S: Ord, V: PartialEq>(
+    claims: impl IntoIterator<Item = Claim<'s, S, V>>,
+    mut report: impl FnMut(&NamespacedName, &S, &NamespacedName),
+) {
+    let mut by_subject = BTreeMap::<_, Vec<_>>::new();
+    for Claim {
+        object,
+        subject,
+        value,
+    } in claims
+    {
+        by_subject
+            .entry((&object.namespace, subject))
+            .or_default()
+            .push((object, value));
+    }
+
+    for ((_, subject), all) in &by_subject {
+        let (first, first_value) = &all[0];
+        if let Some((differing, _)) = all.iter().find(|(_, value)| value != first_value) {
+            for (object, value) in all {
+                report(
+                    object,
+                    subject,
+                    if value == first_value {
+                        differing
+                    } else {
+                        first
+                    },
+                );
+            }
+        }
+    }
+}

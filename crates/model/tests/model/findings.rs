@@ -1,0 +1,130 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Policy rules that cannot work are reported, and their correct forms are not.
+
+use kinds::Documents;
+use model::analysis;
+use model::finding::Code;
+use model::installation::Installation;
+
+const APPLICATION: &str = "
+apiVersion: v1
+kind: Namespace
+metadata: {name: shop, labels: {istio.io/dataplane-mode: ambient, istio.io/use-waypoint: waypoint}}
+---
+{apiVersion: v1, kind: Pod, metadata: {name: api, labels: {app: api}}, spec: {containers: [{name: api, ports: [{containerPort: 8000}]}]}}
+---
+{apiVersion: v1, kind: Service, metadata: {name: api}, spec: {selector: {app: api}, ports: [{name: http, port: 80, targetPort: 8000}]}}
+---
+{apiVersion: gateway.networking.k8s.io/v1, kind: Gateway, metadata: {name: waypoint},
+ spec: {gatewayClassName: istio-waypoint, listeners: [{name: mesh, port: 15008, protocol: HBONE}]}}";
+
+const HTTP_ROUTE: &str = "
+{apiVersion: gateway.networking.k8s.io/v1, kind: Gateway, metadata: {name: edge}, spec: {gatewayClassName: istio, listeners: [{name: a, port: 80, protocol: HTTP}]}}
+---
+{apiVersion: gateway.networking.k8s.io/v1, kind: HTTPRoute, metadata: {name: api}, spec: {parentRefs: [{name: edge}], rules: [{backendRefs: [{name: api, port: 80}]}]}}";
+
+const VIRTUAL_SERVICE: &str = "
+{apiVersion: v1, kind: Pod, metadata: {name: edge, labels: {istio: edge, istio.io/dataplane-mode: none}},
+ spec: {serviceAccountName: edge-istio, containers: [{name: istio-proxy, env: [{name: PROXY_MODE, value: gateway}]}]}}
+---
+{apiVersion: networking.istio.io/v1, kind: Gateway, metadata: {name: edge}, spec: {selector: {istio: edge}, servers: [{port: {name: a, number: 80, protocol: HTTP}, hosts: ['*']}]}}
+---
+{apiVersion: networking.istio.io/v1, kind: VirtualService, metadata: {name: api}, spec: {hosts: [a.example], gateways: [edge], http: [{route: [{destination: {host: api}}]}]}}";
+
+const SERVICE: &str = "targetRefs: [{group: '', kind: Service, name: api}]";
+const PODS: &str = "selector: {matchLabels: {app: api}}";
+
+fn codes(others: &str, policy: &str) -> Vec<Code> {
+    let text = format!(
+        "{APPLICATION}\n---\n{others}\n---\n{{apiVersion: security.istio.io/v1, kind: AuthorizationPolicy, metadata: {{name: a}}, spec: {{{policy}}}}}"
+    );
+    let Documents {
+        mut objects,
+        problems,
+    } = Documents::parse("a.yaml", text.as_bytes());
+    assert!(problems.is_empty(), "{problems:?}");
+    analysis::set_default_namespace(&mut objects, "shop");
+    analysis::findings(&objects, Installation::new("istio-system".to_owned(), &[]))
+        .iter()
+        .map(|finding| finding.code)
+        .collect()
+}
+
+#[test]
+fn a_port_must_be_the_one_that_its_enforcer_sees() {
+    for (target, right, wrong) in [(SERVICE, 80, 8000), (PODS, 8000, 80)] {
+        let denying = |port| {
+            codes(
+                "",
+                &format!(
+                    "{target}, action: DENY, rules: [{{to: [{{operation: {{ports: ['{port}']}}}}]}}]"
+                ),
+            )
+        };
+        assert_eq!(
+            [denying(right), denying(wrong)],
+            [vec![], vec![Code::PortNeverMatches]],
+            "{target}"
+        );
+    }
+}
+
+#[test]
+fn a_source_that_nothing_can_match_is_reported() {
+    for (source, expected) in [
+        ("namespaces: ['sho*']", None),
+        ("namespaces: [shpo]", Some(Code::UnknownSource)),
+        ("principals: [cluster.local/ns/shop/sa/default]", None),
+        (
+            "principals: [cluster.local/ns/shop/sa/defualt]",
+            Some(Code::UnknownSource),
+        ),
+        ("principals: [shop/default]", Some(Code::MalformedValue)),
+        (
+            "requestPrincipals: ['*']",
+            Some(Code::MissingAuthentication),
+        ),
+    ] {
+        assert_eq!(
+            codes(
+                "",
+                &format!("{SERVICE}, rules: [{{from: [{{source: {{{source}}}}}]}}]")
+            ),
+            expected.as_slice(),
+            "{source}"
+        );
+    }
+}
+
+#[test]
+fn a_gateway_that_skips_a_waypoints_deny_rule_is_reported() {
+    let policy = format!(
+        "{SERVICE}, action: DENY, rules: [{{to: [{{operation: {{ports: ['80'], paths: [/admin]}}}}]}}]"
+    );
+    for ingress in [HTTP_ROUTE, VIRTUAL_SERVICE] {
+        assert_eq!(
+            codes(ingress, &policy),
+            [Code::WaypointSkipped],
+            "{ingress}"
+        );
+    }
+}
+
+#[test]
+fn pods_that_refuse_their_gateway_are_reported() {
+    for ingress in [HTTP_ROUTE, VIRTUAL_SERVICE] {
+        let allowing = |account| {
+            codes(
+                ingress,
+                &format!(
+                    "{PODS}, rules: [{{from: [{{source: {{principals: [cluster.local/ns/shop/sa/{account}]}}}}]}}]"
+                ),
+            )
+        };
+        assert_eq!(
+            [allowing("edge-istio"), allowing("waypoint")],
+            [vec![], vec![Code::GatewayRefused]],
+            "{ingress}"
+        );
+    }
+}

@@ -1,0 +1,298 @@
+// SPDX-License-Identifier: Apache-2.0
+//! One claim about each command.
+
+use std::collections::BTreeMap;
+use std::io::read_to_string;
+
+use anyhow::{Context as _, Result, ensure};
+use e2e::handle::{HANG_TIMEOUT, eventually};
+use e2e::topology::Node;
+use serde_json::Value;
+
+use super::{lab, status_of};
+
+/// Runs `ambient` until it has this exit status and prints these parts.
+fn expect(line: &str, code: i32, parts: &[&str]) -> Result<String> {
+    eventually(line, HANG_TIMEOUT, || {
+        let output = lab().ambient(&Vec::from_iter(line.split(' ')))?;
+        let words = Vec::from_iter(
+            output
+                .stdout
+                .split_whitespace()
+                .chain(output.stderr.split_whitespace()),
+        )
+        .join(" ");
+        ensure!(
+            output.code == Some(code) && parts.iter().all(|part| words.contains(part)),
+            "{:?}\n{}{}",
+            output.code,
+            output.stdout,
+            output.stderr
+        );
+        Ok(output.stdout)
+    })
+}
+
+#[test]
+fn explain_shows_each_hop_from_outside() -> Result<()> {
+    let hops = [
+        "hop 1 plain to ingress gateway",
+        "route HTTPRoute shop/fixed rule 0",
+        "hop 2 hbone to waypoint",
+        "hop 3 hbone to endpoint shop/fixed",
+    ];
+    expect("explain outside http://fixed.example/", 0, &hops).map(drop)
+}
+
+#[test]
+fn explain_names_the_ports_of_a_pod_that_does_not_listen() -> Result<()> {
+    expect(
+        "-n shop explain client pod/fixed:8181",
+        1,
+        &["nothing listens on", ":8080"],
+    )
+    .map(drop)
+}
+
+#[test]
+fn a_misspelt_name_is_an_error_in_every_command() -> Result<()> {
+    for (line, name) in [
+        ("explain shop/client svc/shop/fixde:80", "fixed"),
+        ("stat svc/fixde -w 1ms", "fixed"),
+        ("edges --from deploy/cleint -w 1ms", "client"),
+        ("tap pod/shop/fixde", "fixed"),
+        ("proxy-config egde", "edge"),
+        ("ps workloads -n shpo", "shop"),
+        ("waypoint apply -n shpo", "shop"),
+    ] {
+        expect(line, 2, &[&format!("did you mean {name}?")])?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_connection_that_the_waypoint_denies_counts_once_as_denied() -> Result<()> {
+    let call = format!(
+        "{} --lab {} exec shop/stranger -- curl -s --noproxy fixed fixed:6379; true",
+        env!("CARGO_BIN_EXE_e2e"),
+        lab().name()
+    );
+    for (command, key) in [("stat svc", "rows"), ("edges", "edges")] {
+        eventually(command, HANG_TIMEOUT, || {
+            let options = [
+                "--to",
+                "svc/shop/fixed",
+                "--from",
+                "shop/stranger",
+                "-ojson",
+                "--",
+                "sh",
+                "-c",
+                &call,
+            ];
+            let output: Value = serde_json::from_str(
+                &lab()
+                    .ambient(&Vec::from_iter(command.split(' ').chain(options)))?
+                    .stdout,
+            )?;
+            let sum = |figure: &str| {
+                output[key]
+                    .as_array()
+                    .into_iter()
+                    .flatten()
+                    .filter_map(|row| row["tcp"][figure].as_u64())
+                    .sum::<u64>()
+            };
+            ensure!(
+                ["opened", "failed", "denied"].map(sum) == [1; 3],
+                "{output:#}"
+            );
+            Ok(())
+        })?;
+    }
+    Ok(())
+}
+
+#[test]
+fn every_component_reports_its_version() -> Result<()> {
+    let lines = [
+        "client",
+        "control plane",
+        "node agent",
+        "ztunnel",
+        "waypoint",
+        "gateway",
+    ]
+    .map(|name| format!("{name} {} (commit", env!("CARGO_PKG_VERSION")));
+    expect("version", 0, &lines.each_ref().map(String::as_str)).map(drop)
+}
+
+#[test]
+fn proxy_status_shows_a_synced_waypoint() -> Result<()> {
+    expect(
+        "proxy-status shop/waypoint -o yaml",
+        0,
+        &["kind: waypoint", "state: Synced"],
+    )
+    .map(drop)
+}
+
+#[test]
+fn the_routes_and_policies_of_l7_proxies_are_listed() -> Result<()> {
+    expect(
+        "proxy-config shop/edge",
+        0,
+        &[
+            "HTTP 80",
+            "fixed.example",
+            "fixed.shop.svc.cluster.local:80",
+        ],
+    )?;
+    expect(
+        "proxy-config shop/waypoint",
+        0,
+        &["shop/fixed 0 DENY service shop/fixed", "/admin"],
+    )?;
+    expect(
+        "ps policies -n shop",
+        0,
+        &["shop fixed Deny Gateway/shop/waypoint"],
+    )
+    .map(drop)
+}
+
+#[test]
+fn a_log_level_changes_at_one_proxy_until_it_is_reset() -> Result<()> {
+    expect("log-level shop/edge --level xds=debug", 0, &[])?;
+    assert_eq!(
+        expect("log-level -n shop", 0, &[])?
+            .matches("xds=debug")
+            .count(),
+        1
+    );
+    ensure!(!expect("log-level shop/edge --reset", 0, &[])?.contains("xds=debug"));
+    Ok(())
+}
+
+#[test]
+fn a_bug_report_has_objects_dumps_and_logs_but_no_secret() -> Result<()> {
+    status_of(lab(), "shop/client", &["fixed/admin?a=secret-in-a-query"])?;
+    let directory = tempfile::tempdir()?;
+    let path = directory.path().join("report.tar.gz");
+    ensure!(
+        lab()
+            .ambient(&[
+                "bug-report",
+                "-n",
+                "shop",
+                "--file",
+                &path.to_string_lossy()
+            ])?
+            .code
+            == Some(0)
+    );
+
+    let mut files = BTreeMap::new();
+    for entry in
+        tar::Archive::new(flate2::read::GzDecoder::new(std::fs::File::open(path)?)).entries()?
+    {
+        let entry = entry?;
+        files.insert(entry.path()?.display().to_string(), read_to_string(entry)?);
+    }
+    assert_eq!(files["bug-report/errors.txt"], "");
+    for (file, part) in [
+        ("HTTPRoute.gateway.networking.k8s.io.yaml", "x-tenant"),
+        ("config_dump.json", "fixed.shop"),
+        ("current.log", "/admin"),
+        ("check.txt", "Result:"),
+    ] {
+        ensure!(
+            files
+                .iter()
+                .any(|(name, text)| name.ends_with(file) && text.contains(part)),
+            "no {file} has {part}"
+        );
+    }
+    assert_eq!(
+        files.iter().find(|(_, text)| text.contains("secret-in-a")),
+        None
+    );
+    Ok(())
+}
+
+#[test]
+fn a_file_is_analyzed_with_the_objects_of_the_cluster() -> Result<()> {
+    let file = tempfile::NamedTempFile::new()?;
+    for (port, code, part) in [(80, 0, "Findings: 0."), (8080, 1, "PortNeverMatches")] {
+        let spec = format!(
+            "{{targetRefs: [{{group: '', kind: Service, name: fixed}}], action: DENY, rules: [{{to: [{{operation: {{ports: ['{port}']}}}}]}}]}}"
+        );
+        std::fs::write(
+            &file,
+            format!(
+                "apiVersion: security.istio.io/v1\nkind: AuthorizationPolicy\nmetadata: {{name: new, namespace: shop}}\nspec: {spec}"
+            ),
+        )?;
+        expect(&format!("analyze {}", file.path().display()), code, &[part])?;
+    }
+    Ok(())
+}
+
+#[test]
+fn a_rule_that_cannot_work_is_in_analyze_check_and_the_status() -> Result<()> {
+    lab().apply(
+        "{apiVersion: security.istio.io/v1, kind: AuthorizationPolicy, metadata: {name: typo, namespace: strict},
+          spec: {action: DENY, rules: [{from: [{source: {namespaces: [shpo]}}]}]}}",
+    )?;
+    expect(
+        "analyze -n strict",
+        1,
+        &["strict/typo", "[warning UnknownSource]"],
+    )?;
+    expect(
+        "check -n strict --wait",
+        0,
+        &[
+            "warning UnknownSource. Fix:",
+            "Result: passed with warnings.",
+        ],
+    )?;
+    eventually("the status has the finding", HANG_TIMEOUT, || {
+        let policy = lab().run_ok(&[
+            "kubectl",
+            "get",
+            "--raw",
+            "/apis/security.istio.io/v1/namespaces/strict/authorizationpolicies/typo",
+        ])?;
+        ensure!(policy.contains("culvert.io/Ineffective"), "{policy}");
+        Ok(())
+    })
+}
+
+#[test]
+fn the_connectivity_test_passes_and_removes_its_pods() -> Result<()> {
+    let output = lab().ambient(&["connectivity", "test", "-n", "probes"])?;
+    ensure!(
+        output.code == Some(0) && output.stdout.contains("ok    a policy denies a path"),
+        "{}{}",
+        output.stdout,
+        output.stderr
+    );
+    lab().wait_for_no_workload(Node::A, "probes/member-0")
+}
+
+#[test]
+fn ztunnel_names_an_external_host_as_the_pod_has_resolved_it() -> Result<()> {
+    status_of(lab(), "shop/client", &["host.lab.example:8080"])?;
+    let page = lab()
+        .traffic("node-a", &["get", "127.0.0.1:15000", "/debug/external"])?
+        .response;
+    let hosts: Vec<Value> = serde_json::from_str(&page.context("no response")?)?;
+    ensure!(
+        hosts.iter().any(|it| it["workload"] == "client"
+            && it["host"] == "host.lab.example"
+            && it["port"] == 8080),
+        "{hosts:?}"
+    );
+    Ok(())
+}

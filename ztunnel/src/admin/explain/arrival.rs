@@ -1,0 +1,197 @@
+// SPDX-License-Identifier: Apache-2.0
+//! What the destination's ztunnel decides on a call that arrives at a pod.
+
+use std::net::SocketAddr;
+use std::sync::Arc;
+
+use admin_api::explain::{self as api, Decision};
+use admin_api::ztunnel::{PolicyVerdict, Transport};
+use mesh::Workload;
+use mesh::policy::RulesDigest;
+use mesh::workload::TunnelProtocol;
+use network_policy::Protocol;
+use proxy_core::explain::ParsedCall;
+
+use super::path::NO_POLICIES_OUTSIDE;
+use super::{ExplainContext, apply_network_policies, evaluate, no_policy};
+use crate::proxy::network_policies::Inbound;
+use crate::route::{self, InboundRouteError, ProxyPorts};
+
+/// The application that ztunnel would pass a call to.
+pub(crate) struct Application {
+    pub workload: Arc<Workload>,
+    pub address: SocketAddr,
+    pub protocol: Protocol,
+}
+
+pub(crate) fn arrive(
+    ctx: ExplainContext<'_>,
+    parsed: &ParsedCall,
+) -> (Decision, Option<Application>) {
+    let ParsedCall {
+        call,
+        address,
+        identity,
+        ..
+    } = parsed;
+    let Some(workload) = ctx.store.workload_by_ip(ctx.network, address.ip()) else {
+        let is_in_mesh = call
+            .hop
+            .server
+            .as_ref()
+            .is_some_and(|server| server.in_mesh);
+        if is_in_mesh || identity.is_some() {
+            return (
+                Decision::unknown(format_args!(
+                    "the policies of {}, which ztunnel does not know",
+                    call.hop.address
+                )),
+                None,
+            );
+        }
+        return (Decision::allowing(NO_POLICIES_OUTSIDE), None);
+    };
+    let protocol = match call.payload.protocol {
+        Some(api::Protocol::Udp) => Protocol::Udp,
+        _ => Protocol::Tcp,
+    };
+    let destination = match route_inbound(ctx, parsed, workload, protocol) {
+        Ok(destination) => destination,
+        Err(error) => return (Decision::refusing(error), None),
+    };
+
+    let peer = call.client().ip();
+    let is_from_waypoint = identity.as_ref().is_some_and(|identity| {
+        route::is_trusted_waypoint(ctx.store, workload, ctx.network, (identity, peer))
+    });
+    let is_captured = !workload.native_tunnel
+        && match protocol {
+            Protocol::Udp => workload.udp_tunnel,
+            _ => workload.protocol_for(destination.port()) == TunnelProtocol::Hbone,
+        };
+    let application = Application {
+        workload: Arc::clone(workload),
+        address: destination,
+        protocol,
+    };
+    let mut verdict = match (is_captured, protocol) {
+        (true, _) => authorize(
+            ctx,
+            parsed,
+            &application,
+            is_from_waypoint.then_some(parsed),
+        ),
+        (false, Protocol::Udp) => {
+            no_policy("no mesh policy applies: the destination's UDP is not captured")
+        }
+        (false, _) => no_policy(NO_POLICIES_OUTSIDE),
+    };
+
+    let inbound = Inbound {
+        peer,
+        identity: identity.as_ref(),
+        claimed_caller: call.claims.caller_address,
+        destination,
+        protocol,
+    };
+    apply_network_policies(
+        ctx,
+        &inbound.flow(ctx.store, ctx.network, workload),
+        &call.hop.transport,
+        &mut verdict,
+    );
+
+    let mut decision = Decision::from(verdict);
+    if protocol == Protocol::Tcp && workload.sidecar_for(destination.port()).is_some() {
+        decision
+            .unchecked
+            .push("the policy of the destination's Linkerd sidecar".to_owned());
+    } else if workload.native_tunnel || workload.application_tunnel.is_some() {
+        decision
+            .unchecked
+            .push("the policy of the destination's own proxy".to_owned());
+    }
+    if protocol == Protocol::Tcp
+        && !has_passed_waypoint(ctx, parsed, workload)
+        && let Some(service) =
+            route::service_behind_waypoint(ctx.store, workload, destination.port())
+    {
+        decision.notes.push(format!(
+            "this call skips the waypoint of {}, with its routes and policies",
+            service.hostname
+        ));
+    }
+    (decision, is_captured.then_some(application))
+}
+
+/// Also true for a plaintext hop, and for the waypoint of another cluster.
+fn has_passed_waypoint(ctx: ExplainContext<'_>, parsed: &ParsedCall, workload: &Workload) -> bool {
+    let peer = parsed.call.client().ip();
+    let sender = ctx.store.workload_by_ip(ctx.network, peer);
+    parsed.call.claims.passed == Some(api::Passed::Waypoint)
+        || sender.is_some_and(|sender| {
+            route::is_trusted_waypoint(ctx.store, workload, ctx.network, (&sender.identity, peer))
+        })
+}
+
+/// The address of the application.
+fn route_inbound(
+    ctx: ExplainContext<'_>,
+    parsed: &ParsedCall,
+    workload: &Workload,
+    protocol: Protocol,
+) -> Result<SocketAddr, InboundRouteError> {
+    let ParsedCall {
+        call,
+        address,
+        authority,
+        identity,
+        ..
+    } = parsed;
+    let ExplainContext { store, network, .. } = ctx;
+    if let Some(peer) = identity
+        .as_ref()
+        .filter(|_| call.hop.transport == Transport::Hbone)
+    {
+        route::check_destination(store, workload, address.ip(), network, authority)?;
+        route::check_exposed(
+            store,
+            workload,
+            network,
+            (call.client().ip(), address.ip()),
+            peer,
+            authority,
+        )?;
+    }
+
+    let ports = if protocol == Protocol::Udp {
+        ProxyPorts::UDP
+    } else {
+        ctx.proxy_ports
+    };
+    Ok(route::next_hop(store, workload, address.ip(), network, ports, authority)?.destination)
+}
+
+/// `trusted` is the call if it comes from the pod's waypoint, whose claims then count.
+fn authorize(
+    ctx: ExplainContext<'_>,
+    parsed: &ParsedCall,
+    application: &Application,
+    trusted: Option<&ParsedCall>,
+) -> PolicyVerdict {
+    let mut policies = ctx.store.policies_for(&application.workload);
+    let enforced = trusted
+        .and_then(|trusted| trusted.call.claims.enforced_rules)
+        .map(RulesDigest);
+    if enforced.is_some() && enforced == policies.request_rules_digest() {
+        policies = policies.without_request_rules();
+    }
+
+    let connection = mesh::Connection {
+        source_ip: parsed.call.client().ip(),
+        identity: parsed.identity.as_ref(),
+        caller: trusted.and_then(|trusted| trusted.caller.as_ref()),
+        destination: application.address,
+    };
+    evaluate(&policies, &connection)
+}
