@@ -19,6 +19,8 @@ mod tests;
 use std::collections::BTreeMap;
 use std::time::Duration;
 
+pub(crate) use admin_api::explain::refusal_status;
+
 pub(crate) use self::edges::Edge;
 pub(crate) use self::filter::{Filter, Grouping, Selector};
 use self::flows::Flows;
@@ -28,7 +30,7 @@ pub(crate) use self::rows::Row;
 #[cfg(test)]
 pub(crate) use self::sample::Path;
 pub(crate) use self::sample::{
-    GRPC_FAILURES, NO_ENDPOINT, Name, Peer, Reporter, Sample, Security, is_denial, refusal_status,
+    GRPC_FAILURES, NO_ENDPOINT, Name, Peer, Reporter, Sample, Security, is_denial,
 };
 pub(crate) use self::stats::Stats;
 

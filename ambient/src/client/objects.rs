@@ -30,7 +30,7 @@ pub(crate) fn list(ztunnels: &Ztunnels) -> Objects {
     );
 
     let mut objects = Objects::default();
-    let lists = concurrently(&kinds, |kind| of_kind(cluster, *kind));
+    let lists = concurrently(&kinds, |kind| of_kind(cluster, *kind, None));
     for listed in lists
         .into_iter()
         .chain([find(cluster, &mesh_config).map(Vec::from_iter)])
@@ -57,7 +57,18 @@ pub(crate) fn find(cluster: &Cluster, key: &ObjectKey) -> Result<Option<Document
 }
 
 /// Empty if the cluster serves none of the kind's versions.
-fn of_kind(cluster: &Cluster, kind: Kind) -> Result<Vec<Document>, Error> {
+pub(crate) fn of_kind(
+    cluster: &Cluster,
+    kind: Kind,
+    namespace: Option<&str>,
+) -> Result<Vec<Document>, Error> {
+    let namespace = namespace
+        .map(name)
+        .transpose()
+        .map_err(|cause| Error::new("namespace", cause))?;
+    let scope = namespace
+        .map(|name| format!("/namespaces/{name}"))
+        .unwrap_or_default();
     for version in kind.versions() {
         let (root, api_version) = match kind.group() {
             "" => ("api", (*version).to_owned()),
@@ -71,7 +82,7 @@ fn of_kind(cluster: &Cluster, kind: Kind) -> Result<Vec<Document>, Error> {
             )
             .into()
         };
-        match cluster.items::<Value>(&format!("/{root}/{api_version}/{}", kind.plural())) {
+        match cluster.items::<Value>(&format!("/{root}/{api_version}{scope}/{}", kind.plural())) {
             Err(error) if error.cause.contains("(NotFound)") => {}
             listed => return Ok(listed?.into_iter().map(typed).collect()),
         }

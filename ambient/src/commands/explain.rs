@@ -3,14 +3,17 @@
 //!
 //! [`ends`] reads the source and the destination, and [`start`] finds the first proxy. [`walk`] passes the call from one proxy to
 //! the next, and a [`site`] reaches those of one cluster. [`path`] and [`report`] are pure, and make the verdict and the output.
+//! [`findings`] and [`excerpts`] add what the cluster has on the objects that the call has [`touched`].
 
 mod ends;
+mod excerpts;
 mod findings;
 mod legacy;
 mod path;
 mod report;
 mod site;
 mod start;
+mod touched;
 mod walk;
 
 use std::path::PathBuf;
@@ -118,6 +121,10 @@ pub(crate) fn evaluate(question: &Question, proxies: &Proxies) -> Result<Explana
     let mut explanation = start::explain(&site, &ends, options)?;
 
     let ztunnels = &proxies.ztunnels;
+    explanation.notes.extend(excerpts::tokens(&ends.payload));
+    if ztunnels.uses_cluster() {
+        explanation.excerpts = excerpts::read(&explanation, ztunnels);
+    }
     if options.addresses.has_istiod(ztunnels) {
         match options
             .addresses

@@ -26,12 +26,6 @@ pub(crate) fn is_denial(flags: &str, status: Option<u16>) -> bool {
     )
 }
 
-/// The status with which the next proxy refused a tunnel, from the error of the client's proxy.
-pub(crate) fn refusal_status(error: &str) -> Option<u16> {
-    let (_, rest) = error.split_once("status")?;
-    rest.trim_start_matches([':', ' ']).get(..3)?.parse().ok()
-}
-
 /// A workload or a service.
 #[derive(Debug, Clone, Default, PartialEq, Eq, PartialOrd, Ord, Hash)]
 pub(crate) struct Name {
@@ -342,6 +336,8 @@ fn subject(line: &Line<'_>, kind: ProxyKind) -> Subject {
     };
     let source_namespace = known("source_workload_namespace");
     let namespace = known("destination_workload_namespace").or(service_namespace);
+    // A gateway's own response has no service.
+    let namespace = namespace.or(source_namespace.filter(|_| kind == ProxyKind::Gateway));
     let mut path = Path {
         source: peer(source_namespace, "source_workload", "source_principal"),
         destination: peer(namespace, "destination_workload", "destination_principal"),

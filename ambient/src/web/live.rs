@@ -26,7 +26,9 @@ const IDLE_TIMEOUT: Duration = Duration::from_secs(10);
 
 /// The feed that was asked for last is at the back.
 #[derive(Default)]
-pub(super) struct Live(Mutex<VecDeque<(Option<Resource>, Arc<Mutex<Feed>>)>>);
+pub(super) struct Live(Mutex<VecDeque<(Option<Resource>, SharedFeed)>>);
+
+type SharedFeed = Arc<Mutex<Feed>>;
 
 #[derive(Default)]
 struct Feed {
@@ -86,7 +88,7 @@ impl Live {
         )
     }
 
-    fn feed(&self, resource: Option<Resource>) -> Arc<Mutex<Feed>> {
+    fn feed(&self, resource: Option<Resource>) -> SharedFeed {
         let mut feeds = lock(&self.0);
         let known = feeds.iter().position(|(selected, _)| *selected == resource);
         let feed = known

@@ -19,6 +19,8 @@ pub struct Call {
     pub cluster: Option<String>,
     /// Whether the sender's ztunnel captures it, and so decides the hop.
     pub is_captured: bool,
+    /// Whether the sender starts TLS with the application.
+    pub originates_tls: bool,
     pub claims: TunnelClaims,
     pub payload: Payload,
 }
@@ -205,4 +207,10 @@ impl From<crate::ztunnel::PolicyVerdict> for Decision {
             ..Self::default()
         }
     }
+}
+
+/// The status with which the next proxy refused a tunnel, from the error of the client's proxy.
+pub fn refusal_status(error: &str) -> Option<u16> {
+    let (_, rest) = error.split_once("status")?;
+    rest.trim_start_matches([':', ' ']).get(..3)?.parse().ok()
 }

@@ -105,7 +105,12 @@ async fn run_all(
             Ok(mut call) => {
                 call.is_captured =
                     is_captured && matches!(call.hop.transport, Transport::Plain | Transport::Tls);
-                decision.clone().followed_by(call)
+                let mut decision = decision.clone();
+                if call.originates_tls {
+                    let server = call.authority();
+                    decision.unchecked.push(format!("whether {server} serves TLS with a trusted certificate, as a DestinationRule or BackendTLSPolicy requires"));
+                }
+                decision.followed_by(call)
             }
             Err(failure) => Decision {
                 allowed: matches!(failure, Failure::Redirected { .. }),

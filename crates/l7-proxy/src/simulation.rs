@@ -188,6 +188,7 @@ pub(crate) fn call_to(
         source_ip: Some(local.address),
         cluster: other_cluster(workload, &local.cluster_id),
         is_captured: false,
+        originates_tls: endpoint.tls.is_some(),
         claims,
         payload,
     }

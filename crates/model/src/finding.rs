@@ -89,7 +89,7 @@ codes! {
     NotAccepted: Error, "IST0101 IST0132 IST0145 IST0161 IST0166 IST0171", "The object has another negative status condition",
         "Correct what the message names; the object's status has all its conditions";
     WaypointUnavailable: Error, "", "The label istio.io/use-waypoint names no waypoint that serves this traffic",
-        "Correct the label, run `ambient waypoint apply`, or set istio.io/waypoint-for on the Gateway";
+        "Correct the label, run `ambient waypoint apply`, or set the Gateway's istio.io/waypoint-for label or allowedRoutes";
     NoWaypoint: Warning, "", "No waypoint applies a route, a traffic policy or an L7 policy",
         "Label the Service or its Namespace with istio.io/use-waypoint, and keep the object in that namespace";
     NoEffect: Warning, "IST0107 IST0108 IST0167", "A label, an annotation, a field or a kind has no effect",
@@ -116,8 +116,8 @@ codes! {
         "Put the more specific rule first, or remove it";
     Conflict: Warning, "IST0109 IST0123 IST0159 IST0160 IST0177", "Two objects or settings decide the same thing",
         "Merge them, or remove one";
-    WrongProtocol: Warning, "", "A port that is declared as HTTP has the number of another protocol",
-        "Name the port tcp-…, or set appProtocol: tcp";
+    WrongProtocol: Warning, "", "A port has the number of another protocol than the one that it gets",
+        "Name a port that is not HTTP tcp-…; for TLS origination, set the targetPort to the TLS port or remove the TLS setting";
     WrongCertificate: Warning, "IST0161", "A listener's certificate has expired, or names no host that it serves",
         "Issue a new certificate for the hostname, or correct the hostname";
     TunnelBlocked: Error, "", "A NetworkPolicy blocks mesh traffic",

@@ -2,9 +2,9 @@
 //! What both proxies need for `/debug/explain`.
 
 use std::net::SocketAddr;
-use std::time::{SystemTime, UNIX_EPOCH};
+use std::time::UNIX_EPOCH;
 
-use admin_api::explain::Call;
+use admin_api::explain::{Call, Report, refusal_status};
 use admin_api::ztunnel::WorkloadSummary;
 use hbone::wire::Authority;
 use http::StatusCode;
@@ -18,6 +18,7 @@ pub const ENDPOINT_SAMPLES: u64 = 512;
 
 /// An older failure says little about the present.
 const MAX_FAILURE_AGE_SECONDS: u128 = 300;
+const CURRENT_FAILURE_SECONDS: u128 = 30;
 
 /// A [`Call`] whose text fields are parsed.
 pub struct ParsedCall {
@@ -98,9 +99,40 @@ pub fn other_cluster(workload: &Workload, own: &str) -> Option<String> {
     (!cluster.is_empty() && cluster != own).then(|| cluster.to_owned())
 }
 
-/// A failure with its age, if it is recent.
-pub fn describe_failure(unix_milliseconds: u128, reason: &str) -> Option<String> {
-    let now = SystemTime::now().duration_since(UNIX_EPOCH).ok()?;
-    let age = now.as_millis().saturating_sub(unix_milliseconds) / 1000;
-    (age <= MAX_FAILURE_AGE_SECONDS).then(|| format!("{age} s ago: {reason}"))
+/// The last real failure of the explained call.
+pub struct LastFailure {
+    pub unix_milliseconds: u128,
+    pub reason: String,
+    /// Whether the configuration alone decides it, so that the explanation shows if it would happen again.
+    pub is_predictable: bool,
+}
+
+/// Adds the failure if it is recent. One that has just happened and cannot be predicted leaves the call without a verdict.
+pub fn with_last_failure(mut report: Report, failure: Option<LastFailure>) -> Report {
+    let Some(LastFailure {
+        unix_milliseconds,
+        reason,
+        is_predictable,
+    }) = failure
+    else {
+        return report;
+    };
+    let age = UNIX_EPOCH
+        .elapsed()
+        .unwrap_or_default()
+        .as_millis()
+        .saturating_sub(unix_milliseconds)
+        / 1000;
+    report.last_failure =
+        (age <= MAX_FAILURE_AGE_SECONDS).then(|| format!("{age} s ago: {reason}"));
+
+    // The next proxy explains its own refusals.
+    if age <= CURRENT_FAILURE_SECONDS && !is_predictable && refusal_status(&reason).is_none() {
+        for decision in &mut report.decisions {
+            decision.unchecked.push(format!(
+                "whether it still fails as it did {age} s ago: {reason}"
+            ));
+        }
+    }
+    report
 }

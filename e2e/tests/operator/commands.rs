@@ -45,6 +45,47 @@ fn explain_shows_each_hop_from_outside() -> Result<()> {
 }
 
 #[test]
+fn explain_quotes_the_rule_that_denies() -> Result<()> {
+    expect(
+        "explain shop/client http://fixed/admin",
+        1,
+        &["object AuthorizationPolicy shop/fixed", "paths: [/admin]"],
+    )
+    .map(drop)
+}
+
+#[test]
+fn explain_has_no_verdict_on_the_tls_of_a_backend() -> Result<()> {
+    lab().apply(
+        "---
+{apiVersion: v1, kind: Service, metadata: {name: tls, namespace: shop, labels: {istio.io/use-waypoint: waypoint}},
+ spec: {selector: {app: fixed}, ports: [{name: http, port: 80, targetPort: 8080}]}}
+---
+{apiVersion: networking.istio.io/v1, kind: DestinationRule, metadata: {name: tls, namespace: shop}, spec: {host: tls, trafficPolicy: {tls: {mode: SIMPLE}}}}",
+    )?;
+    expect(
+        "explain shop/client http://tls/",
+        2,
+        &["NOT CHECKED", "object DestinationRule shop/tls"],
+    )
+    .map(drop)
+}
+
+#[test]
+fn explain_has_no_verdict_on_a_call_that_has_just_failed_unpredictably() -> Result<()> {
+    eventually("explain reports the failure", HANG_TIMEOUT, || {
+        status_of(lab(), "shop/client", &["10.77.0.53:8181"])?;
+        let output = lab().ambient(&["explain", "shop/client", "10.77.0.53:8181"])?;
+        ensure!(
+            output.code == Some(2) && output.stdout.contains("whether it still fails"),
+            "{}",
+            output.stdout
+        );
+        Ok(())
+    })
+}
+
+#[test]
 fn explain_names_the_ports_of_a_pod_that_does_not_listen() -> Result<()> {
     expect(
         "-n shop explain client pod/fixed:8181",

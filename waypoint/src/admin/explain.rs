@@ -9,11 +9,11 @@ use admin_api::explain::{Call, Decision, Payload, Protocol, Report};
 use hbone::wire::ConnectRequest;
 use http::{HeaderName, HeaderValue, Method, StatusCode};
 use l7_proxy::downstream::Downstream;
-use l7_proxy::failure::Failure;
+use l7_proxy::failure::{Failure, Flag};
 use l7_proxy::proxy::Proxy;
 use ops::admin::{AdminRequest, AdminResponse, json, text};
 use ops::workers::WorkerId;
-use proxy_core::explain::{InvalidCall, ParsedCall, describe_failure, field};
+use proxy_core::explain::{InvalidCall, LastFailure, ParsedCall, field, with_last_failure};
 use spiffe::SpiffeId;
 
 use crate::east_west::EastWestGateway;
@@ -97,11 +97,13 @@ impl Explainer {
                 of_decisions(vec![Decision::refusing("this proxy accepts only tunnels")])
             }
         };
-        Report {
-            cluster: proxy.local.cluster_id.to_string(),
-            last_failure: self.last_failure(&parsed.call),
-            ..report
-        }
+        with_last_failure(
+            Report {
+                cluster: proxy.local.cluster_id.to_string(),
+                ..report
+            },
+            self.last_failure(&parsed.call),
+        )
     }
 
     async fn of_tunnel(
@@ -136,7 +138,7 @@ impl Explainer {
     }
 
     /// The address of an ingress gateway's client is rarely known, so any client of the host counts there.
-    fn last_failure(&self, call: &Call) -> Option<String> {
+    fn last_failure(&self, call: &Call) -> Option<LastFailure> {
         let path = call.payload.path.split('?').next();
         let failure = self
             .proxy
@@ -158,7 +160,18 @@ impl Explainer {
                         || details.path.as_deref() == path
                             && details.method.as_ref() == Some(&call.payload.method))
             })?;
-        describe_failure(failure.unix_milliseconds, &failure.reason)
+        let predictable = [
+            Flag::Denied,
+            Flag::Identity,
+            Flag::NoRoute,
+            Flag::NoCluster,
+            Flag::NoHealthyUpstream,
+        ];
+        Some(LastFailure {
+            unix_milliseconds: failure.unix_milliseconds,
+            is_predictable: predictable.iter().any(|flag| flag.as_str() == failure.flag),
+            reason: failure.reason,
+        })
     }
 }
 

@@ -14,7 +14,7 @@ use identity::CertificateState;
 use mesh::{EndpointHealth, Store};
 use network_policy::Protocol;
 use ops::admin::{AdminRequest, AdminResponse, json, text};
-use proxy_core::explain::{ParsedCall, describe_failure, summarize};
+use proxy_core::explain::{LastFailure, ParsedCall, summarize, with_last_failure};
 
 use super::AdminState;
 use super::explain::{Application, ExplainContext, ExplainQuery, arrive, explain};
@@ -95,17 +95,18 @@ pub(super) fn arrival_page(admin: &AdminState, request: &AdminRequest) -> AdminR
         };
     }
 
-    json(&Report {
+    let report = Report {
         cluster: admin.cluster_id.to_string(),
         decisions: vec![decision],
-        serves_host: false,
-        last_failure: last_failure(admin, |failure| {
-            failure.direction == "inbound"
-                && Some(failure.src.ip()) == parsed.call.source_ip
-                && failure.dst.ip() == parsed.address.ip()
-                && failure.details.port == Some(parsed.authority.port())
-        }),
-    })
+        ..Report::default()
+    };
+    let failure = last_failure(admin, |failure| {
+        failure.direction == "inbound"
+            && Some(failure.src.ip()) == parsed.call.source_ip
+            && failure.dst.ip() == parsed.address.ip()
+            && failure.details.port == Some(parsed.authority.port())
+    });
+    json(&with_last_failure(report, failure))
 }
 
 /// `health` is empty, so that an ejected endpoint is explained too.
@@ -165,7 +166,7 @@ fn complete_departure(admin: &AdminState, explanation: &Explanation, departure: 
         .as_ref()
         .and_then(|service| service.split('/').nth(1));
     let destination = explanation.destination.parse::<SocketAddr>().ok();
-    departure.last_failure = last_failure(admin, |failure| {
+    let failure = last_failure(admin, |failure| {
         let is_destination = match host {
             Some(_) => failure.details.service.as_deref() == host,
             None => {
@@ -180,16 +181,23 @@ fn complete_departure(admin: &AdminState, explanation: &Explanation, departure: 
             && Some(failure.src.ip()) == explanation.source_ip
             && is_destination
     });
+    *departure = with_last_failure(std::mem::take(departure), failure);
 }
 
-fn last_failure(admin: &AdminState, is_selected: impl Fn(&Failure) -> bool) -> Option<String> {
+fn last_failure(admin: &AdminState, is_selected: impl Fn(&Failure) -> bool) -> Option<LastFailure> {
     let failure = admin
         .recorder
         .recent_failures
         .latest()
         .into_iter()
         .rfind(is_selected)?;
-    describe_failure(failure.unix_milliseconds, &failure.reason)
+    let is_predictable =
+        failure.direction == "inbound" || ["DENY", "NO_ROUTE"].contains(&&*failure.flag);
+    Some(LastFailure {
+        unix_milliseconds: failure.unix_milliseconds,
+        reason: failure.reason,
+        is_predictable,
+    })
 }
 
 /// Why this ztunnel refuses the traffic of a pod on its node, if it does.

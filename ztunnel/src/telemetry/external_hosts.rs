@@ -18,10 +18,12 @@ use super::{ConnectionLabels, Reporter};
 const GENERATION_SIZE: usize = 1024;
 const MAX_ADDRESSES_PER_NAME: usize = 16;
 
+type NamespacedAddress = (Arc<str>, IpAddr);
+
 #[derive(Default)]
 pub(crate) struct ExternalHosts {
     /// By namespace, so that one tenant's DNS server cannot rename another's destinations.
-    names: Mutex<Recent<(Arc<str>, IpAddr), Option<Arc<str>>>>,
+    names: Mutex<Recent<NamespacedAddress, Option<Arc<str>>>>,
     calls: Mutex<Recent<Callee, Counts>>,
 }
 

@@ -1,13 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Picks the control plane's findings that may concern one call.
 
-use std::collections::BTreeSet;
-
 use admin_api::istiod::{Finding, Problems};
-use admin_api::ztunnel::HopTarget;
 use model::finding::Code;
 
 use super::Explanation;
+use super::touched::Touched;
 
 const MAX_FINDINGS: usize = 10;
 /// An object with one of these may be meant for the call, although it does not apply to it.
@@ -24,70 +22,7 @@ const INGRESS_KINDS: [&str; 5] = [
     "Ingress",
 ];
 
-/// What the paths of a call touch.
-#[derive(Default)]
-struct Touched {
-    /// As in `Pod shop/web`.
-    objects: BTreeSet<String>,
-    hosts: BTreeSet<String>,
-    /// Of the destinations.
-    namespaces: BTreeSet<String>,
-    /// An ingress gateway has no listener or route for the call.
-    is_unrouted: bool,
-}
-
 impl Touched {
-    fn new(Explanation { summary, paths, .. }: &Explanation) -> Self {
-        let mut touched = Self::default();
-        touched.add_pod(&summary.source.workload);
-        let steps = paths.iter().flat_map(|path| &path.steps);
-        let backends = steps
-            .clone()
-            .flat_map(|step| &step.decision.destination)
-            .chain(&summary.service);
-        for (namespace, host) in
-            backends.filter_map(|backend| backend.split(':').next()?.split_once('/'))
-        {
-            touched.namespaces.insert(namespace.to_owned());
-            touched.hosts.insert(host.to_owned());
-        }
-
-        for (hop, decision) in steps.filter_map(|step| Some((step.hop.as_ref()?, &step.decision))) {
-            if let Some(server) = &hop.server {
-                let namespace = touched.add_pod(&server.workload);
-                touched.namespaces.insert(namespace.to_owned());
-            }
-            let with_kind = |policy: &String| {
-                if policy.contains(' ') {
-                    policy.clone()
-                } else {
-                    format!("AuthorizationPolicy {policy}")
-                }
-            };
-            touched
-                .objects
-                .extend(decision.policies.iter().map(with_kind));
-            touched.objects.extend(
-                decision
-                    .route
-                    .iter()
-                    .map(|rule| Vec::from_iter(rule.split(' ').take(2)).join(" ")),
-            );
-            touched.is_unrouted |= hop.to == HopTarget::Ingress
-                && !decision.allowed
-                && matches!(decision.status, None | Some(404));
-        }
-        touched
-    }
-
-    /// Returns the pod's namespace.
-    fn add_pod<'p>(&mut self, pod: &'p str) -> &'p str {
-        let namespace = pod.split('/').next().unwrap_or_default();
-        self.objects
-            .extend([format!("Pod {pod}"), format!("Namespace {namespace}")]);
-        namespace
-    }
-
     fn is_on_path(&self, finding: &Finding, problems: &Problems) -> bool {
         let matches = |pattern: &String| {
             self.hosts.iter().any(|host| {

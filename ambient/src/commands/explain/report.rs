@@ -7,6 +7,7 @@ use admin_api::ztunnel::{self, Hop, HopTarget, PolicyVerdict, Transport, Workloa
 use serde::Serialize;
 use serde_json::{Value, json};
 
+use super::excerpts::Excerpt;
 use super::path::{Path, Step, Verdict};
 use crate::json::extended;
 use crate::output::escape;
@@ -17,6 +18,7 @@ pub(crate) struct Explanation {
     /// At least one. The first decides.
     pub(super) paths: Vec<Path>,
     pub(super) notes: Vec<String>,
+    pub(super) excerpts: Vec<Excerpt>,
     pub(super) findings: Vec<Finding>,
 }
 
@@ -116,6 +118,7 @@ impl Explanation {
             notes: notes.cloned().collect(),
             summary,
             paths,
+            excerpts: Vec::new(),
             findings: Vec::new(),
         }
     }
@@ -192,6 +195,11 @@ impl Explanation {
             );
         }
 
+        for excerpt in &self.excerpts {
+            lines.add("object", &excerpt.object);
+            lines.details("", &excerpt.fields);
+        }
+
         // The proxy nearest to the destination knows the cause best.
         let failures = self.paths.iter().filter_map(|path| {
             path.steps
@@ -242,6 +250,7 @@ impl Explanation {
             "paths": Vec::from_iter(self.paths.iter().map(path_json)),
             "notes": self.notes,
             "findings": Vec::from_iter(self.findings.iter().map(ToString::to_string)),
+            "objects": self.excerpts,
             "findingDetails": self.findings,
         });
         extended(

@@ -74,6 +74,17 @@ impl<'w> Walk<'w> {
 
         let mut paths = Vec::new();
         for mut decision in report.decisions {
+            if let Some(Call { hop, payload, .. }) = call
+                && hop.to == HopTarget::Endpoint
+                && payload.protocol == Some(Protocol::Http)
+            {
+                decision.request = Some(format!(
+                    "{} {} for {}",
+                    payload.method,
+                    payload.path,
+                    payload.authority()
+                ));
+            }
             let tails = match decision.next.take().filter(|_| decision.allowed) {
                 Some(next) => self.send(site, *next),
                 None => vec![Path::default()],

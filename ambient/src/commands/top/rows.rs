@@ -219,10 +219,11 @@ fn classify(event: &Event) -> Option<(Key, Totals)> {
         Some(change) => matches!(change, ConnectionChange::Denied | ConnectionChange::Failed),
         None => !is_denied && is_failed_request(event),
     };
-    let refusal = change.and(event.error.as_deref()).and_then(refusal_status);
+    let refusal = event.error.as_deref().and_then(refusal_status);
     // A waypoint reports the connections that it denies or has no endpoint for.
-    let failed_on_the_way =
-        (has_failed || is_denied) && event.error.is_some() && !matches!(refusal, Some(403 | 503));
+    let failed_on_the_way = (has_failed || is_denied)
+        && event.error.is_some()
+        && !matches!(change.and(refusal), Some(403 | 503));
     let is_from_mesh = event.direction == Some(Direction::Inbound) && event.tls != Tls::None;
     if is_from_mesh || (event.peers.via_waypoint && !failed_on_the_way) {
         return None;

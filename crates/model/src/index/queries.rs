@@ -146,6 +146,12 @@ impl Index {
         let mut findings = self.checks.findings(&self.state);
         for (origins, code) in CODES {
             for (object, problem) in self.statuses.problems(origins) {
+                // It is honoured.
+                let code = if problem.field.ends_with(".insecureSkipVerify") {
+                    Code::Unprotected
+                } else {
+                    code
+                };
                 findings::add_finding(&mut findings, code, object.clone(), problem.clone());
             }
         }

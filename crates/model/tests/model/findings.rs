@@ -128,3 +128,15 @@ fn pods_that_refuse_their_gateway_are_reported() {
         );
     }
 }
+
+#[test]
+fn tls_origination_to_a_plaintext_port_is_reported() {
+    for (target, expected) in [("", Some(Code::WrongProtocol)), ("targetPort: 443", None)] {
+        let objects = format!(
+            "{{apiVersion: networking.istio.io/v1, kind: ServiceEntry, metadata: {{name: a}}, spec: {{hosts: [a.example], resolution: DNS, ports: [{{name: http, number: 80, protocol: HTTP, {target}}}]}}}}
+---
+{{apiVersion: networking.istio.io/v1, kind: DestinationRule, metadata: {{name: a}}, spec: {{host: a.example, trafficPolicy: {{tls: {{mode: SIMPLE}}}}}}}}"
+        );
+        assert_eq!(codes(&objects, SERVICE), expected.as_slice());
+    }
+}

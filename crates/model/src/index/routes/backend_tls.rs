@@ -379,7 +379,7 @@ fn ancestors(state: &State, name: &NamespacedName, policy: &BackendTls) -> Vec<P
         parents.push(status(target.reference.clone(), accepted));
     }
 
-    gateways.retain(|gateway, _| state.workloads.gateways.get(*gateway).is_some());
+    gateways.retain(|gateway, _| state.workloads.gateways.get(gateway).is_some());
     parents.extend(gateways.into_iter().map(|(gateway, accepted)| {
         let reference = ParentReference {
             group: Some(Kind::Gateway.group().to_owned()),

@@ -120,6 +120,7 @@ mod tests {
             ("shop", "bank", false),
         ] {
             let pair = KeyPair {
+                not_after: ASN1Time::now(),
                 message: wire::GatewaySecret::default(),
                 names: vec![name.to_owned()],
             };

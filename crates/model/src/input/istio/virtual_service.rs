@@ -567,6 +567,13 @@ fn backends(
             });
         }
     }
+
+    if backends.is_empty() && !spec.route.is_empty() {
+        warnings.add(
+            format!("{at}.route"),
+            "no destination has a weight, so its requests fail",
+        );
+    }
     backends
 }
 

@@ -1,0 +1,310 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The fields that decide a call, quoted from the cluster's objects, so that the reader can compare them with the call.
+//!
+//! They do not affect the verdict. What the user may not read is left out.
+
+use std::collections::BTreeSet;
+
+use admin_api::explain::Payload;
+use admin_api::ztunnel::HopTarget;
+use base64::Engine as _;
+use base64::engine::general_purpose::URL_SAFE_NO_PAD;
+use kinds::{Document, Kind};
+use serde::{Deserialize, Serialize};
+use serde_json::Value;
+
+use super::Explanation;
+use super::touched::Touched;
+use crate::client::ztunnels::Ztunnels;
+use crate::client::{concurrently, objects};
+use crate::commands::finding::object_name;
+use crate::json::{parse_leniently, text};
+use crate::kubernetes::{Object, Reference};
+
+const MAX_OBJECTS: usize = 12;
+const MAX_FIELDS: usize = 8;
+const MAX_FIELD_CHARS: usize = 400;
+const ROUTES: [Kind; 3] = [Kind::HTTPRoute, Kind::GRPCRoute, Kind::VirtualService];
+const AT_L7: [Kind; 3] = [
+    Kind::RequestAuthentication,
+    Kind::DestinationRule,
+    Kind::BackendTLSPolicy,
+];
+/// They say where an object applies, or may hold credentials.
+const OMITTED: [&str; 9] = [
+    "targetRef",
+    "targetRefs",
+    "parentRefs",
+    "group",
+    "jwks",
+    "set",
+    "add",
+    "body",
+    "exportTo",
+];
+
+#[derive(Serialize)]
+pub(super) struct Excerpt {
+    pub(super) object: String,
+    pub(super) fields: Vec<String>,
+}
+
+#[derive(Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+struct Targets {
+    target_ref: Option<Reference>,
+    target_refs: Vec<Reference>,
+    parent_refs: Vec<Reference>,
+    host: Option<String>,
+    hosts: Vec<String>,
+    gateways: Vec<String>,
+}
+
+/// Which objects to quote.
+struct Selection<'e> {
+    touched: Touched,
+    /// NAMESPACE/POD of the waypoints and gateways.
+    proxies: Vec<&'e str>,
+    has_ingress: bool,
+}
+
+pub(super) fn read(explanation: &Explanation, ztunnels: &Ztunnels) -> Vec<Excerpt> {
+    // Objects of the same name may differ in another cluster.
+    let steps = explanation.paths[0].steps.iter();
+    if steps.clone().any(|step| step.cluster.is_some()) {
+        return Vec::new();
+    }
+    let hops = steps.clone().flat_map(|step| &step.hop);
+    let at_l7 = hops
+        .clone()
+        .filter(|hop| matches!(hop.to, HopTarget::Waypoint | HopTarget::Ingress));
+    let selection = Selection {
+        touched: Touched::new(explanation),
+        proxies: at_l7
+            .flat_map(|hop| &hop.server)
+            .map(|server| &*server.workload)
+            .collect(),
+        has_ingress: hops.clone().any(|hop| hop.to == HopTarget::Ingress),
+    };
+    let touched = &selection.touched;
+    let denies_plaintext = steps.last().is_some_and(|step| {
+        !step.decision.allowed
+            && step
+                .hop
+                .as_ref()
+                .is_some_and(|hop| hop.to == HopTarget::Endpoint && hop.client_identity.is_none())
+    });
+
+    let mut lists = BTreeSet::new();
+    for (kind, name) in touched
+        .objects
+        .iter()
+        .filter_map(|object| object.split_once(' '))
+    {
+        let kind =
+            Kind::from_name(kind).filter(|kind| !matches!(kind, Kind::Pod | Kind::Namespace));
+        lists.extend(kind.map(|kind| (kind, name.split('/').next())));
+    }
+    for namespace in touched
+        .namespaces
+        .iter()
+        .chain(denies_plaintext.then_some(&ztunnels.system_namespace))
+    {
+        let kinds = ROUTES
+            .into_iter()
+            .chain(AT_L7)
+            .filter(|_| !selection.proxies.is_empty());
+        lists.extend(
+            kinds
+                .chain(denies_plaintext.then_some(Kind::PeerAuthentication))
+                .map(|kind| (kind, Some(&**namespace))),
+        );
+    }
+    if touched.is_unrouted {
+        lists.retain(|(kind, _)| !ROUTES.contains(kind));
+        lists.extend(ROUTES.map(|kind| (kind, None)));
+    }
+
+    let listed = concurrently(&Vec::from_iter(lists), |(kind, namespace)| {
+        objects::of_kind(&ztunnels.cluster, *kind, *namespace)
+    });
+    let mut all = Vec::from_iter(
+        listed
+            .iter()
+            .flatten()
+            .flatten()
+            .filter(|object| selection.has(object))
+            .map(excerpt),
+    );
+    all.sort_by_key(|excerpt| !touched.objects.contains(&excerpt.object));
+    all.truncate(MAX_OBJECTS);
+    all
+}
+
+impl Selection<'_> {
+    fn has(&self, object: &Document) -> bool {
+        let Object::<Targets> { spec, .. } = parse_leniently(&object.value);
+        let is_host = |name: &str, namespace: &str| {
+            let matches = |host: &String| {
+                host == name
+                    || host.starts_with(&format!("{name}.{namespace}.svc."))
+                    || name
+                        .strip_prefix('*')
+                        .is_some_and(|end| host.ends_with(end))
+            };
+            self.touched.hosts.iter().any(matches)
+        };
+        let is_on_path = |target: &Reference| {
+            let namespace = target.namespace.as_deref().unwrap_or(object.namespace());
+            match &*target.kind {
+                "" | "Gateway" => self.proxies.iter().any(|pod| {
+                    format!("{pod}-").starts_with(&format!("{namespace}/{}-", target.name))
+                }),
+                _ => is_host(&target.name, namespace),
+            }
+        };
+
+        let mut targets = spec.target_refs.iter().chain(&spec.target_ref).peekable();
+        match object.kind() {
+            kind if self.touched.objects.contains(&object_name(
+                kind,
+                object.namespace(),
+                object.name(),
+            )) =>
+            {
+                true
+            }
+            "AuthorizationPolicy" => false,
+            "PeerAuthentication" => true,
+            "RequestAuthentication" if targets.peek().is_none() => self.has_ingress,
+            "VirtualService" if spec.gateways.iter().any(|name| name != "mesh") => {
+                self.touched.is_unrouted
+            }
+            _ => {
+                // A gateway's other routes matter only if none has matched.
+                let parents = spec
+                    .parent_refs
+                    .iter()
+                    .filter(|parent| parent.kind == "Service" || self.touched.is_unrouted);
+                targets.chain(parents).any(is_on_path)
+                    || spec
+                        .hosts
+                        .iter()
+                        .chain(&spec.host)
+                        .any(|host| is_host(host, object.namespace()))
+            }
+        }
+    }
+}
+
+/// One field for each key of the spec, and for each entry of a list of rules.
+fn excerpt(object: &Document) -> Excerpt {
+    let mut fields = Vec::new();
+    for (key, value) in kept(&object.value["spec"]) {
+        match value
+            .as_array()
+            .filter(|list| list.iter().any(Value::is_object))
+        {
+            Some(rules) => fields.extend(
+                rules
+                    .iter()
+                    .enumerate()
+                    .map(|(index, rule)| format!("{key}[{index}]: {}", flow(rule))),
+            ),
+            None => fields.push(format!("{key}: {}", flow(value))),
+        }
+    }
+    if object.kind() == "AuthorizationPolicy" && object.value["spec"]["rules"][0].is_null() {
+        fields.push("no rules, so it matches nothing".to_owned());
+    }
+
+    if fields.len() > MAX_FIELDS {
+        let omitted = fields.split_off(MAX_FIELDS).len();
+        fields.push(format!("and {omitted} more"));
+    }
+    for field in &mut fields {
+        if let Some((end, _)) = field.char_indices().nth(MAX_FIELD_CHARS) {
+            field.replace_range(end.., "…");
+        }
+    }
+    Excerpt {
+        object: object_name(object.kind(), object.namespace(), object.name()),
+        fields,
+    }
+}
+
+fn kept(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
+    let is_empty = |value: &Value| {
+        value.is_null() || value == "" || value.as_array().is_some_and(Vec::is_empty)
+    };
+    object
+        .as_object()
+        .into_iter()
+        .flatten()
+        .filter(move |(key, value)| !OMITTED.contains(&key.as_str()) && !is_empty(value))
+}
+
+/// YAML's flow style, without quotes.
+fn flow(value: &Value) -> String {
+    match value {
+        Value::Object(_) => format!(
+            "{{{}}}",
+            Vec::from_iter(kept(value).map(|(key, value)| format!("{key}: {}", flow(value))))
+                .join(", ")
+        ),
+        Value::Array(items) => format!("[{}]", Vec::from_iter(items.iter().map(flow)).join(", ")),
+        other => text(other),
+    }
+}
+
+/// The unverified claims of each JWT in the request's headers.
+pub(super) fn tokens(payload: &Payload) -> Vec<String> {
+    let claims_of = |value: &str| {
+        let encoded = value[value.find("eyJ")?..].split('.').nth(1)?;
+        serde_json::from_slice::<Value>(
+            &URL_SAFE_NO_PAD.decode(encoded.trim_end_matches('=')).ok()?,
+        )
+        .ok()
+    };
+    payload
+        .headers
+        .iter()
+        .filter_map(|(name, value)| {
+            Some(format!(
+                "the token in {name} has the claims {}",
+                claims_of(value)?
+            ))
+        })
+        .collect()
+}
+
+#[cfg(test)]
+mod tests {
+    use serde_json::json;
+
+    use super::*;
+
+    #[test]
+    fn an_excerpt_has_each_rule_but_no_key_or_header_value() {
+        let spec = json!({"jwtRules": [{"issuer": "a", "jwks": "secret"}, {"headers": {"set": {"a": "secret"}}}]});
+        assert_eq!(
+            excerpt(&json!({"spec": spec}).into()).fields,
+            ["jwtRules[0]: {issuer: a}", "jwtRules[1]: {headers: {}}"]
+        );
+    }
+
+    #[test]
+    fn a_tokens_claims_are_shown_without_its_signature() {
+        let headers = vec![(
+            "authorization".to_owned(),
+            "Bearer eyJhIjoxfQ.eyJpc3MiOiJhIn0.c2ln".to_owned(),
+        )];
+        assert_eq!(
+            tokens(&Payload {
+                headers,
+                ..Payload::default()
+            }),
+            [r#"the token in authorization has the claims {"iss":"a"}"#]
+        );
+    }
+}
