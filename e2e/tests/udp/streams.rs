@@ -41,6 +41,18 @@ impl Stream {
             .unwrap();
     }
 
+    fn send_until_received(&self, frame: &str) -> anyhow::Result<()> {
+        self.client.set_nonblocking(true)?;
+        eventually(frame, HANG_TIMEOUT, || {
+            self.send(frame);
+            let mut buffer = [0; 64];
+            while !buffer.starts_with(frame.as_bytes()) {
+                self.client.recv(&mut buffer)?;
+            }
+            Ok(())
+        })
+    }
+
     /// Skips earlier frames.
     fn receive(&self, frame: &str) {
         let mut buffer = [0; 64];
@@ -262,4 +274,65 @@ fn a_stream_follows_its_client_out_of_the_tunnel_and_back() {
         })
         .unwrap();
     }
+}
+
+/// Returns the name of the pod and of the policy.
+fn deny_all_clients_of(name: &str) -> String {
+    let key = format!("voice/{name}");
+    let spec = format!("{{selector: {{matchLabels: {{app: {name}}}}}}}");
+    lab().apply(&format!("apiVersion: security.istio.io/v1\nkind: AuthorizationPolicy\nmetadata: {{name: {name}, namespace: voice}}\nspec: {spec}")).unwrap();
+    lab().wait_for_policy(&key, &key).unwrap();
+    key
+}
+
+#[test]
+fn a_plaintext_stream_that_is_allowed_again_after_the_opt_in_sends_no_plaintext()
+-> anyhow::Result<()> {
+    const LISTENER: &str = "voice/listener";
+    start_member("radio", Node::B);
+    lab().apply(&pod(
+        "voice",
+        "listener",
+        Node::A,
+        "culvert.io/udp: disabled",
+    ))?;
+    lab().wait_ready(LISTENER)?;
+    let stream = Stream::subscribe(LISTENER, "voice/radio");
+
+    let policy = deny_all_clients_of("radio");
+    lab().label("pod", LISTENER, &["culvert.io/udp-"])?;
+    lab().wait_for_udp_member(LISTENER)?;
+    lab().delete("authorizationpolicy", &policy)?;
+
+    let marker = "a frame after the denial";
+    let ((), traffic) =
+        lab().capture_during(Node::B, Some(marker), || stream.send_until_received(marker))?;
+    assert_eq!(traffic.with_marker().next(), None);
+    Ok(())
+}
+
+#[test]
+fn a_client_that_takes_no_flows_keeps_its_stream_when_the_server_opts_out_and_in()
+-> anyhow::Result<()> {
+    const WAVERING: &str = "voice/wavering";
+    start_member("wavering", Node::B);
+    start_member("closed", Node::A);
+    let stream = Stream::subscribe(&deny_all_clients_of("closed"), WAVERING);
+
+    for (label, is_plaintext) in [
+        ("culvert.io/udp=disabled", true),
+        ("culvert.io/udp-", false),
+    ] {
+        lab().label("pod", WAVERING, &[label])?;
+        let mut attempts = 0;
+        eventually(label, HANG_TIMEOUT, || {
+            attempts += 1;
+            let frame = &format!("{label} {attempts}.");
+            let ((), traffic) =
+                lab().capture_during(Node::B, Some(frame), || stream.send_until_received(frame))?;
+            ensure!(traffic.with_marker().next().is_some() == is_plaintext);
+            Ok(())
+        })?;
+    }
+    Ok(())
 }

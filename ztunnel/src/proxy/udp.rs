@@ -21,6 +21,7 @@ mod tunnelled;
 
 use std::cell::RefCell;
 use std::io;
+use std::net::SocketAddr;
 use std::os::fd::{AsFd as _, BorrowedFd, OwnedFd};
 use std::sync::Arc;
 use std::sync::atomic::Ordering;
@@ -137,6 +138,16 @@ impl UdpProxy {
     }
 }
 
+fn have_both_opted_in(pod: &PodContext, peer: SocketAddr) -> bool {
+    let shared = &pod.shared;
+    pod.workload().is_ok_and(|own| own.udp_tunnel)
+        && shared
+            .mesh
+            .read()
+            .workload_by_ip(&shared.settings.network, peer.ip())
+            .is_some_and(|peer| peer.udp_tunnel)
+}
+
 struct Dispatcher {
     pod: Arc<PodContext>,
     flows: Arc<Flows>,
@@ -178,6 +189,14 @@ impl Dispatcher {
 
     fn dispatch(&self, origin: Origin, envelope: Envelope, payload: &[u8]) {
         let is_from_network = matches!(origin, Origin::Network | Origin::NetworkReply);
+        if is_from_network && payload.is_empty() && have_both_opted_in(&self.pod, envelope.source) {
+            // It is from `Entry::prompt_client`, and not for the application.
+            if origin == Origin::NetworkReply {
+                self.flow_of_received(origin, envelope);
+            }
+            return;
+        }
+
         let flow = if is_from_network {
             self.flow_of_received(origin, envelope)
         } else {

@@ -386,12 +386,25 @@ impl Entry {
     pub(super) async fn pass(&self, first: Envelope, meter: &Arc<Meter>) -> Result<(), Failure> {
         self.meter.get_or_init(|| Arc::clone(meter));
         *self.handling.lock() = Handling::Pass;
+        if self.awaits_client.load(Ordering::Relaxed) {
+            count_dropped(
+                DropReason::Plaintext,
+                self.held_replies.take().payloads().count(),
+            );
+        }
         for (queue, envelope) in [(&self.queue, first), (&self.held_replies, first.reversed())] {
             self.flows
                 .pass(self, envelope, &Vec::from_iter(queue.take().payloads()));
         }
         self.finish.cancelled().await;
         Ok(())
+    }
+
+    /// Sends an empty reply in plaintext, on which the ztunnel of a client that only listens opens the flow's tunnel.
+    pub(super) fn prompt_client(&self) {
+        let reply = Envelope::new(self.ends.local, self.ends.remote);
+        self.flows
+            .send(&self.flows.passing_replies, self, reply, &[&[]]);
     }
 
     /// Hands a tunnel's datagrams to the application.

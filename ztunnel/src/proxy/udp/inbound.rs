@@ -156,6 +156,12 @@ pub(super) async fn serve_plaintext(
     };
     match entry.unless_evicted(Box::pin(admitting)).await {
         Some(Some((record, mut tracked))) => {
+            // The pods may have opted in long ago, if a denial or an upgrade has ended this flow since.
+            if origin == Origin::PlaintextReply && super::have_both_opted_in(&pod, first.source) {
+                entry.awaits_client.store(true, Ordering::Relaxed);
+                entry.prompt_client();
+            }
+
             let result = entry
                 .supervise(&mut tracked, is_current, entry.pass(first, record.meter()))
                 .await;
@@ -173,16 +179,7 @@ fn watch_opt_in<'a>(
     entry: &'a Entry,
     origin: Origin,
 ) -> impl FnMut() -> bool + 'a {
-    let have_both_opted_in = || {
-        let shared = &pod.shared;
-        pod.workload().is_ok_and(|server| server.udp_tunnel)
-            && (shared
-                .mesh
-                .read()
-                .workload_by_ip(&shared.settings.network, entry.ends.remote.ip()))
-            .is_some_and(|client| client.udp_tunnel)
-    };
-
+    let have_both_opted_in = || super::have_both_opted_in(pod, entry.ends.remote);
     let mut moving_since =
         (origin == Origin::PlaintextReply || !have_both_opted_in()).then(Instant::now);
     move || {
@@ -194,6 +191,8 @@ fn watch_opt_in<'a>(
             .is_some()
         {
             entry.awaits_client.store(true, Ordering::Relaxed);
+        } else if moving_since.is_some() && entry.awaits_client.load(Ordering::Relaxed) {
+            entry.prompt_client();
         }
         true
     }

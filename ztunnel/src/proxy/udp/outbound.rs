@@ -56,6 +56,19 @@ pub(super) async fn serve(pod: Arc<PodContext>, entry: Entry, origin: Origin, fi
     flow.record_tunnel();
     let (record, tracked) = flow.open();
     let result = flow.run(first, &record, tracked).await;
+    // The client's policies may allow only the flows that it begins.
+    if origin == Origin::Reply
+        && matches!(
+            &result,
+            Err(Failure::Tunnel(hbone::OpenError::Rejected {
+                status: 401,
+                ..
+            }))
+        )
+    {
+        entry.prompt_client();
+    }
+
     let has_failed = result.is_err();
     flow.record_tunnel();
     record.close(result);
