@@ -12,6 +12,7 @@ import { livePage } from "./live.js";
 import { current, link } from "./location.js";
 import { namespacesPage } from "./namespaces.js";
 import { empty, heading } from "./page.js";
+import { sortOnClick } from "./table.js";
 import { workloadPage } from "./workload.js";
 
 /**
@@ -64,6 +65,7 @@ document.getElementById("skip")?.addEventListener("click", (event) => {
   event.preventDefault();
   main.focus();
 });
+main.addEventListener("click", sortOnClick);
 addEventListener("hashchange", navigate);
 navigate();
 get("about", new URLSearchParams(), new AbortController().signal).then(({ data }) => document.getElementById("context")?.append(html("strong", {}, data?.context)));

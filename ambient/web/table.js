@@ -55,8 +55,11 @@ function sorted(rows, column, sign) {
   return keyed.map(({ row }) => row);
 }
 
-// A refresh does not copy event listeners.
-document.addEventListener("click", ({ target }) => {
+/**
+ * For all clicks in the page, because a refresh does not copy event listeners.
+ * @param {Event} event
+ */
+export function sortOnClick({ target }) {
   const heading = target instanceof HTMLButtonElement ? target.closest("th") : null;
   const element = heading?.closest("table");
   const label = element?.getAttribute("aria-label");
@@ -64,4 +67,4 @@ document.addEventListener("click", ({ target }) => {
   const direction = heading.getAttribute("aria-sort");
   orders.set(label, { title: heading.textContent ?? "", descending: direction ? direction === "ascending" : heading.classList.contains("numeric") });
   update(element.parentElement, builders.get(label)?.());
-});
+}

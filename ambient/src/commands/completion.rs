@@ -194,6 +194,16 @@ impl Typed {
         let Some((kind, _)) = word.split_once('/') else {
             return starts.iter().map(ToString::to_string).collect();
         };
+        if Kind::parse(kind).is_none() {
+            let workloads = Names::read(&self.proxies)
+                .all
+                .into_iter()
+                .filter(|known| known.kind == Kind::Workload);
+            return workloads
+                .filter_map(|known| Some(format!("{}/{}", known.namespace?, known.name)))
+                .collect();
+        }
+
         let known = Names::read(&self.proxies)
             .all
             .into_iter()

@@ -8,6 +8,7 @@
 mod ends;
 mod excerpts;
 mod findings;
+mod hints;
 mod legacy;
 mod path;
 mod report;
@@ -121,10 +122,12 @@ pub(crate) fn evaluate(question: &Question, proxies: &Proxies) -> Result<Explana
     let mut explanation = start::explain(&site, &ends, options)?;
 
     let ztunnels = &proxies.ztunnels;
-    explanation.notes.extend(excerpts::tokens(&ends.payload));
     if ztunnels.uses_cluster() {
         explanation.excerpts = excerpts::read(&explanation, ztunnels);
     }
+    explanation
+        .notes
+        .extend(hints::all(&explanation, &ends.payload));
     if options.addresses.has_istiod(ztunnels) {
         match options
             .addresses

@@ -129,6 +129,7 @@ fn render(grouping: Grouping, format: Format, rows: &[Row]) -> String {
     };
     headings.extend(columns::RATES.into_iter().chain(columns::LATENCIES));
     headings.extend(columns::CONNECTIONS.into_iter().filter(|_| has_connections));
+    headings.extend((!has_connections).then_some("DENIED"));
     let has_udp = has_connections
         && rows
             .iter()
@@ -149,6 +150,7 @@ fn render(grouping: Grouping, format: Format, rows: &[Row]) -> String {
         };
         cells.extend(columns::rates(&row.stats));
         cells.extend(columns::latencies(&row.stats));
+        cells.extend((!has_connections).then(|| row.stats.denied().to_string()));
         cells.extend(columns::connections(&row.stats));
         cells.extend(has_udp.then(|| or_dash(row.stats.tcp.map(|tcp| tcp.udp_flows))));
         cells.extend(columns::wide(&row.stats));

@@ -36,11 +36,13 @@ pub(super) enum View {
 #[derive(Default)]
 pub(super) struct Flows {
     pub(super) paths: BTreeMap<(Path, Leg), Stats>,
-    /// By namespace and rule, and service.
-    pub(super) routes: BTreeMap<(Name, Option<Name>), Stats>,
+    pub(super) routes: BTreeMap<RouteKey, Stats>,
     /// The waypoints and gateways that have reported, by workload.
     pub(super) proxies: BTreeMap<Name, Reporter>,
 }
+
+/// The namespace and rule, and the service.
+type RouteKey = (Name, Option<Name>);
 
 /// What both ends of a connection agree on.
 type Ends = (Name, Name, Security);
@@ -55,6 +57,7 @@ impl Flows {
         let mut flows = Self::default();
         let mut inbound: BTreeMap<&Path, Stats> = BTreeMap::new();
         let mut outbound: BTreeMap<Ends, BTreeMap<Path, Stats>> = BTreeMap::new();
+        let mut gateway_routes = BTreeSet::new();
         for (reporter, report) in reports {
             if reporter.kind != ProxyKind::Ztunnel {
                 flows
@@ -66,6 +69,10 @@ impl Flows {
                     Subject::Route { rule, service } => {
                         let owner = service.as_ref().unwrap_or(&reporter.workload);
                         let key = (Name::new(&owner.namespace, rule), service.clone());
+                        gateway_routes.extend(
+                            (reporter.kind == ProxyKind::Gateway)
+                                .then(|| (&reporter.workload, key.clone())),
+                        );
                         flows.routes.entry(key).or_default()
                     }
                     Subject::Inbound(path) => inbound.entry(path).or_default(),
@@ -83,7 +90,33 @@ impl Flows {
         }
         let direct = merge(outbound, inbound);
         flows.add_direct(direct);
+        flows.add_later_denials(gateway_routes);
         flows
+    }
+
+    /// To a gateway, a waypoint's denial is a backend's 4xx response. The denials for a service go to its routes that have such responses.
+    fn add_later_denials(&mut self, gateway_routes: BTreeSet<(&Name, RouteKey)>) {
+        let mut denials = BTreeMap::<_, u64>::new();
+        for ((path, leg), stats) in &self.paths {
+            if let (Leg::Through(_), Some(requests)) = (leg, &stats.requests) {
+                *denials
+                    .entry((&path.source.workload, path.service.clone()))
+                    .or_default() += requests.denied;
+            }
+        }
+
+        for (gateway, key) in gateway_routes {
+            let requests = self
+                .routes
+                .get_mut(&key)
+                .and_then(|stats| stats.requests.as_mut());
+            if let Some((requests, left)) = requests.zip(denials.get_mut(&(gateway, key.1))) {
+                let denied = requests.client_errors.min(*left);
+                *left -= denied;
+                requests.client_errors -= denied;
+                requests.denied += denied;
+            }
+        }
     }
 
     fn add_direct(&mut self, direct: Vec<(Path, Stats)>) {

@@ -90,7 +90,7 @@ pub(super) enum Subject {
 
 #[derive(Debug, Clone, Copy)]
 enum Measure {
-    Requests { is_failure: bool },
+    Requests { is_failure: bool, is_4xx: bool },
     Latency { bound: f64 },
     Opened,
     Closed { is_failure: bool },
@@ -164,6 +164,7 @@ impl Sample {
             | "culvert_route_requests_total"
             | "culvert_route_request_duration_milliseconds_count" => Measure::Requests {
                 is_failure: is_failed_request(line),
+                is_4xx: response_code(line).is_some_and(|code| code.starts_with('4')),
             },
             "istio_request_duration_milliseconds_bucket"
             | "culvert_route_request_duration_milliseconds_bucket" => Measure::Latency {
@@ -226,11 +227,12 @@ impl Sample {
             let mut tcp = Connections::default();
             let mut has_failed = false;
             match series.measure {
-                Measure::Requests { is_failure } => {
+                Measure::Requests { is_failure, is_4xx } => {
                     stats.add_requests(Some(&Requests {
                         total: increase,
                         failures: count_if(is_failure && !series.is_denial),
                         denied: count_if(series.is_denial),
+                        client_errors: count_if(is_4xx && !series.is_denial),
                         ..Default::default()
                     }));
                     continue;
@@ -288,11 +290,14 @@ impl Sample {
     }
 }
 
+fn response_code<'l>(line: &'l Line<'_>) -> Option<&'l str> {
+    line.label("response_code")
+        .or(line.label("response_code_class"))
+}
+
 /// A 5xx status, no response at all, or one of [`GRPC_FAILURES`].
 fn is_failed_request(line: &Line<'_>) -> bool {
-    let code = line
-        .label("response_code")
-        .or(line.label("response_code_class"));
+    let code = response_code(line);
     let grpc = line.label("grpc_response_status");
     code.is_some_and(|code| code.starts_with(['5', '0']))
         || grpc.is_some_and(|status| GRPC_FAILURES.contains(&status))

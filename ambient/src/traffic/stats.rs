@@ -57,6 +57,8 @@ pub(crate) struct Requests {
     /// Excludes the denied ones.
     pub(crate) failures: u64,
     pub(crate) denied: u64,
+    /// The 4xx responses that the reporter has not denied itself.
+    pub(crate) client_errors: u64,
     pub(crate) latency: Histogram,
 }
 
@@ -106,6 +108,7 @@ impl Stats {
         sum.total.add(other.total);
         sum.failures = sum.failures.saturating_add(other.failures);
         sum.denied = sum.denied.saturating_add(other.denied);
+        sum.client_errors = sum.client_errors.saturating_add(other.client_errors);
         for &(bound, count) in &other.latency.0 {
             sum.latency.add(bound, count);
         }

@@ -551,3 +551,34 @@ fn malformed_selectors_are_rejected() {
         assert!(bad.parse::<Selector>().is_err(), "{bad}");
     }
 }
+
+#[test]
+fn a_waypoints_denials_count_for_the_gateways_route() {
+    let route = |code, count| {
+        series(
+            "culvert_route_request_duration_milliseconds_count",
+            "source ingress web wp unknown",
+            &format!(r#"route="r",response_code_class="{code}""#),
+            count,
+        )
+    };
+    let waypoint = [series(
+        REQUESTS,
+        "waypoint ingress web unknown mutual_tls",
+        DENY,
+        5,
+    )];
+    let traffic = between(&[
+        ("ingress", &[], &[route("4xx", 7), route("2xx", 1)]),
+        ("wp", &[], &waypoint),
+    ]);
+    assert_eq!(
+        column(
+            &traffic,
+            Grouping::Routes,
+            &Filter::default(),
+            "/requests/denied"
+        ),
+        json!({"r": 5})
+    );
+}

@@ -108,7 +108,7 @@ async fn run_all(
                 let mut decision = decision.clone();
                 if call.originates_tls {
                     let server = call.authority();
-                    decision.unchecked.push(format!("whether {server} serves TLS with a trusted certificate, as a DestinationRule or BackendTLSPolicy requires"));
+                    decision.unchecked.push(format!("the TLS handshake with {server} that a DestinationRule or BackendTLSPolicy asks for"));
                 }
                 decision.followed_by(call)
             }

@@ -123,7 +123,16 @@ impl Ends {
         let hint = error
             .as_ref()
             .and_then(|error| Some(&error.cause[error.cause.find("; did you mean")?..]));
-        Error::new(INPUT, format_args!("{message}{}", hint.unwrap_or_default()))
+        let is_host = proxies.uses_cluster()
+            && message.starts_with("destination")
+            && message.contains("no such");
+        let entry = is_host
+            .then(|| super::excerpts::entry_for(&self.host, &proxies.ztunnels))
+            .flatten();
+        Error::new(
+            INPUT,
+            format_args!("{message}{}", entry.as_deref().or(hint).unwrap_or_default()),
+        )
     }
 }
 

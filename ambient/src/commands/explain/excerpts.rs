@@ -13,16 +13,17 @@ use kinds::{Document, Kind};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
-use super::Explanation;
 use super::touched::Touched;
+use super::{Explanation, Verdict};
 use crate::client::ztunnels::Ztunnels;
 use crate::client::{concurrently, objects};
 use crate::commands::finding::object_name;
 use crate::json::{parse_leniently, text};
 use crate::kubernetes::{Object, Reference};
+use crate::names::suggestion;
 
 const MAX_OBJECTS: usize = 12;
-const MAX_FIELDS: usize = 8;
+const MAX_FIELDS: usize = 10;
 const MAX_FIELD_CHARS: usize = 400;
 const ROUTES: [Kind; 3] = [Kind::HTTPRoute, Kind::GRPCRoute, Kind::VirtualService];
 const AT_L7: [Kind; 3] = [
@@ -30,18 +31,8 @@ const AT_L7: [Kind; 3] = [
     Kind::DestinationRule,
     Kind::BackendTLSPolicy,
 ];
-/// They say where an object applies, or may hold credentials.
-const OMITTED: [&str; 9] = [
-    "targetRef",
-    "targetRefs",
-    "parentRefs",
-    "group",
-    "jwks",
-    "set",
-    "add",
-    "body",
-    "exportTo",
-];
+/// They say little, or may hold credentials.
+const OMITTED: [&str; 5] = ["group", "jwks", "set", "add", "body"];
 
 #[derive(Serialize)]
 pub(super) struct Excerpt {
@@ -87,12 +78,8 @@ pub(super) fn read(explanation: &Explanation, ztunnels: &Ztunnels) -> Vec<Excerp
         has_ingress: hops.clone().any(|hop| hop.to == HopTarget::Ingress),
     };
     let touched = &selection.touched;
-    let denies_plaintext = steps.last().is_some_and(|step| {
-        !step.decision.allowed
-            && step
-                .hop
-                .as_ref()
-                .is_some_and(|hop| hop.to == HopTarget::Endpoint && hop.client_identity.is_none())
+    let has_plaintext = hops.clone().any(|hop| {
+        hop.client_identity.is_none() && hop.server.as_ref().is_some_and(|server| server.in_mesh)
     });
 
     let mut lists = BTreeSet::new();
@@ -108,7 +95,7 @@ pub(super) fn read(explanation: &Explanation, ztunnels: &Ztunnels) -> Vec<Excerp
     for namespace in touched
         .namespaces
         .iter()
-        .chain(denies_plaintext.then_some(&ztunnels.system_namespace))
+        .chain(has_plaintext.then_some(&ztunnels.system_namespace))
     {
         let kinds = ROUTES
             .into_iter()
@@ -116,10 +103,22 @@ pub(super) fn read(explanation: &Explanation, ztunnels: &Ztunnels) -> Vec<Excerp
             .filter(|_| !selection.proxies.is_empty());
         lists.extend(
             kinds
-                .chain(denies_plaintext.then_some(Kind::PeerAuthentication))
+                .chain(has_plaintext.then_some(Kind::PeerAuthentication))
                 .map(|kind| (kind, Some(&**namespace))),
         );
     }
+    // What could have been meant to deny the call, or else what could have been meant to serve it.
+    let others: &[Kind] = match explanation.verdict() {
+        Verdict::Allowed => &[Kind::ServiceEntry, Kind::AuthorizationPolicy],
+        _ if touched.is_unrouted => &[Kind::Gateway, Kind::IstioGateway],
+        _ => &[Kind::ServiceEntry, Kind::Service],
+    };
+    lists.extend(
+        touched
+            .namespaces
+            .iter()
+            .flat_map(|namespace| others.iter().map(|kind| (*kind, Some(&**namespace)))),
+    );
     if touched.is_unrouted {
         lists.retain(|(kind, _)| !ROUTES.contains(kind));
         lists.extend(ROUTES.map(|kind| (kind, None)));
@@ -138,6 +137,31 @@ pub(super) fn read(explanation: &Explanation, ztunnels: &Ztunnels) -> Vec<Excerp
     );
     all.sort_by_key(|excerpt| !touched.objects.contains(&excerpt.object));
     all.truncate(MAX_OBJECTS);
+
+    let unapplied = listed
+        .iter()
+        .flatten()
+        .flatten()
+        .filter(|object| object.kind() == "AuthorizationPolicy" && !selection.has(object));
+    let fields = Vec::from_iter(unapplied.take(MAX_FIELDS).map(|policy| {
+        let targets = kept(&policy.value["spec"])
+            .filter(|(key, _)| key.starts_with("target") || *key == "selector");
+        let targets = targets
+            .map(|(key, value)| format!("{key}: {}", flow(value)))
+            .next();
+        format!(
+            "{}/{}, for {}",
+            policy.namespace(),
+            policy.name(),
+            targets
+                .as_deref()
+                .unwrap_or("the mesh pods of its namespace")
+        )
+    }));
+    all.extend((!fields.is_empty()).then(|| Excerpt {
+        object: "AuthorizationPolicies that this call does not pass".to_owned(),
+        fields,
+    }));
     all
 }
 
@@ -176,9 +200,15 @@ impl Selection<'_> {
             }
             "AuthorizationPolicy" => false,
             "PeerAuthentication" => true,
+            "Service" => is_host(object.name(), object.namespace()),
+            "Gateway" => {
+                object.text("/spec/gatewayClassName") != crate::commands::waypoint::gateway::CLASS
+            }
             "RequestAuthentication" if targets.peek().is_none() => self.has_ingress,
-            "VirtualService" if spec.gateways.iter().any(|name| name != "mesh") => {
-                self.touched.is_unrouted
+            "VirtualService"
+                if self.touched.is_unrouted && spec.gateways.iter().any(|name| name != "mesh") =>
+            {
+                true
             }
             _ => {
                 // A gateway's other routes matter only if none has matched.
@@ -200,7 +230,8 @@ impl Selection<'_> {
 /// One field for each key of the spec, and for each entry of a list of rules.
 fn excerpt(object: &Document) -> Excerpt {
     let mut fields = Vec::new();
-    for (key, value) in kept(&object.value["spec"]) {
+    let is_shown = |key: &str| object.kind() != "Service" || matches!(key, "ports" | "selector");
+    for (key, value) in kept(&object.value["spec"]).filter(|(key, _)| is_shown(key)) {
         match value
             .as_array()
             .filter(|list| list.iter().any(Value::is_object))
@@ -255,6 +286,27 @@ fn flow(value: &Value) -> String {
         Value::Array(items) => format!("[{}]", Vec::from_iter(items.iter().map(flow)).join(", ")),
         other => text(other),
     }
+}
+
+/// The end of the error for a host that the client cannot resolve, if a ServiceEntry has that host or a similar one.
+pub(super) fn entry_for(host: &str, ztunnels: &Ztunnels) -> Option<String> {
+    let entries = objects::of_kind(&ztunnels.cluster, Kind::ServiceEntry, None).ok()?;
+    let is_similar = |entry: &&Document| {
+        !suggestion(
+            host,
+            parse_leniently::<Object<Targets>>(&entry.value)
+                .spec
+                .hosts
+                .iter()
+                .map(String::as_str),
+        )
+        .is_empty()
+    };
+    let Excerpt { object, fields } = excerpt(entries.iter().find(is_similar)?);
+    Some(format!(
+        "; compare the hosts, exportTo and resolution of {object}: {}",
+        fields.join("; ")
+    ))
 }
 
 /// The unverified claims of each JWT in the request's headers.

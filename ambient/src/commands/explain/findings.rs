@@ -45,7 +45,14 @@ impl Touched {
         let is_candidate =
             DETACHED.iter().any(|code| code.name() == finding.code) && kind != "Service";
         let is_near = self.namespaces.contains(finding.namespace());
-        is_candidate && (is_near || self.is_unrouted && is_for_ingress)
+        // The object may be in the wrong namespace.
+        let mut words = finding.message.split([' ', '/', '=', ',', '.']);
+        let names_service = words.any(|word| {
+            self.hosts
+                .iter()
+                .any(|host| host.split('.').next() == Some(word))
+        });
+        is_candidate && (is_near || names_service || self.is_unrouted && is_for_ingress)
             || is_near && kind == "Gateway"
     }
 }

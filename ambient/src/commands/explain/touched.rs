@@ -20,9 +20,25 @@ pub(super) struct Touched {
 }
 
 impl Touched {
-    pub(super) fn new(Explanation { summary, paths, .. }: &Explanation) -> Self {
+    pub(super) fn new(
+        Explanation {
+            summary,
+            paths,
+            excerpts,
+            ..
+        }: &Explanation,
+    ) -> Self {
         let mut touched = Self::default();
         touched.add_pod(&summary.source.workload);
+        touched.hosts.extend(
+            summary
+                .destination
+                .rsplit_once(':')
+                .map(|(host, _)| host.to_owned()),
+        );
+        touched
+            .objects
+            .extend(excerpts.iter().map(|excerpt| excerpt.object.clone()));
         let steps = paths.iter().flat_map(|path| &path.steps);
         let backends = steps
             .clone()

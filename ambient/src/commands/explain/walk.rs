@@ -74,16 +74,8 @@ impl<'w> Walk<'w> {
 
         let mut paths = Vec::new();
         for mut decision in report.decisions {
-            if let Some(Call { hop, payload, .. }) = call
-                && hop.to == HopTarget::Endpoint
-                && payload.protocol == Some(Protocol::Http)
-            {
-                decision.request = Some(format!(
-                    "{} {} for {}",
-                    payload.method,
-                    payload.path,
-                    payload.authority()
-                ));
+            if let Some(call) = call {
+                describe_request(call, &mut decision);
             }
             let tails = match decision.next.take().filter(|_| decision.allowed) {
                 Some(next) => self.send(site, *next),
@@ -190,6 +182,34 @@ impl<'w> Walk<'w> {
             )),
         };
         self.follow(site, Some(&call), report)
+    }
+}
+
+/// Shows the request as it arrives, and the headers that are not passed on.
+fn describe_request(Call { payload, .. }: &Call, decision: &mut Decision) {
+    if decision.request.is_some() || payload.protocol == Some(Protocol::Http) {
+        decision.request = Some(format!(
+            "{} {} for {}",
+            payload.method,
+            payload.path,
+            payload.authority()
+        ));
+    }
+
+    let Some(next) = &decision.next else { return };
+    for (name, value) in payload
+        .headers
+        .iter()
+        .filter(|(name, _)| next.payload.headers.iter().all(|(kept, _)| kept != name))
+    {
+        let cause = if value.contains("eyJ") {
+            ", as a RequestAuthentication does without forwardOriginalToken"
+        } else {
+            ""
+        };
+        decision
+            .notes
+            .push(format!("removes the header {name}{cause}"));
     }
 }
 

@@ -140,3 +140,13 @@ fn tls_origination_to_a_plaintext_port_is_reported() {
         assert_eq!(codes(&objects, SERVICE), expected.as_slice());
     }
 }
+
+#[test]
+fn a_peer_authentication_must_name_the_pods_port() {
+    for (port, expected) in [(80, Some(Code::PortNeverMatches)), (8000, None)] {
+        let policy = format!(
+            "{{apiVersion: security.istio.io/v1, kind: PeerAuthentication, metadata: {{name: a}}, spec: {{{PODS}, portLevelMtls: {{'{port}': {{mode: STRICT}}}}}}}}"
+        );
+        assert_eq!(codes(&policy, SERVICE), expected.as_slice());
+    }
+}

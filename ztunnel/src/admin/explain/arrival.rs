@@ -117,7 +117,7 @@ pub(crate) fn arrive(
             route::service_behind_waypoint(ctx.store, workload, destination.port())
     {
         decision.notes.push(format!(
-            "this call skips the waypoint of {}, with its routes and policies",
+            "this call passes no waypoint, although a Service of this pod has one ({})",
             service.hostname
         ));
     }

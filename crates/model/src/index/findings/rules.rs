@@ -25,6 +25,7 @@ use crate::input::gateway_api::gateway::WaypointFor;
 use crate::input::istio::authorization_policy::Policy;
 use crate::input::istio::authorization_policy::named::{NamedValue, Value};
 use crate::input::istio::request_authentication::Authentication;
+use crate::input::istio::selector::WorkloadScope;
 use crate::input::istio::target_refs::{TargetKey, valid_keys};
 use crate::input::kubernetes::pod::Pod;
 use crate::input::kubernetes::service::{ServicePort, TargetPort};
@@ -52,6 +53,29 @@ pub(super) fn check(state: &State, findings: &mut Findings) {
                 .entry(name.key(Kind::AuthorizationPolicy))
                 .or_default()
                 .extend(found);
+        }
+    }
+
+    for (name, policy) in state
+        .policy
+        .peer_authentications
+        .objects()
+        .iter()
+        .filter(|(_, policy)| !policy.ports.is_empty())
+    {
+        let ports = checker
+            .pod_ports
+            .entry((&name.namespace, policy.scope.labels()))
+            .or_insert_with(|| ports_of_pods(state, name, &policy.scope));
+        for reason in policy
+            .ports
+            .keys()
+            .filter_map(|port| ports.never_matches(*port))
+        {
+            findings
+                .entry(name.key(Kind::PeerAuthentication))
+                .or_default()
+                .push(Code::PortNeverMatches.at("spec.portLevelMtls", reason));
         }
     }
 }
@@ -162,7 +186,7 @@ impl<'s> Checker<'s> {
             let mut ports = self
                 .pod_ports
                 .entry(key)
-                .or_insert_with(|| ports_of_pods(state, name, policy))
+                .or_insert_with(|| ports_of_pods(state, name, &policy.scope))
                 .clone();
             for gateway in gateways_in_scope(state, &name.namespace, Some(&policy.scope)) {
                 ports.add_gateway(state, gateway);
@@ -333,11 +357,11 @@ fn serves_only_services(state: &State, gateway: &NamespacedName) -> bool {
 fn selected_pods<'s>(
     state: &'s State,
     name: &'s NamespacedName,
-    policy: &'s Policy,
+    scope: &'s WorkloadScope,
 ) -> Vec<(&'s NamespacedName, &'s Pod)> {
     let pods = &state.workloads.pods;
     let limit = MAX_SELECTED_PODS + 1;
-    let selected: Vec<_> = match policy.scope.selector() {
+    let selected: Vec<_> = match scope.selector() {
         Some(selector) => {
             let names = selected_by_policy(state, pods.labels(), &name.namespace, selector);
             names
@@ -359,10 +383,10 @@ fn selected_pods<'s>(
     }
 }
 
-fn ports_of_pods(state: &State, name: &NamespacedName, policy: &Policy) -> Ports {
+fn ports_of_pods(state: &State, name: &NamespacedName, scope: &WorkloadScope) -> Ports {
     let mut ports = Ports::default();
     let mut workloads = BTreeSet::new();
-    for (name, pod) in selected_pods(state, name, policy) {
+    for (name, pod) in selected_pods(state, name, scope) {
         if !workloads.insert((&name.namespace, &pod.workload_name)) {
             continue;
         }
@@ -385,7 +409,7 @@ fn ports_of_pods(state: &State, name: &NamespacedName, policy: &Policy) -> Ports
 /// Reports a policy for ztunnels whose pods have none. Without its Namespace, a pod's membership is not known.
 fn outside_mesh(state: &State, name: &NamespacedName, policy: &Policy) -> Option<Finding> {
     policy.authorization.as_ref()?;
-    let pods = selected_pods(state, name, policy);
+    let pods = selected_pods(state, name, &policy.scope);
     let is_outside = |(name, pod): &(&NamespacedName, &Pod)| {
         let has_own_proxy = pod.runs_gateway
             || pod.linkerd.is_some()

@@ -33,6 +33,10 @@ pub(crate) struct PeerAuthentications {
 }
 
 impl PeerAuthentications {
+    pub(crate) fn objects(&self) -> &Table<NamespacedName, PeerAuthentication> {
+        &self.objects
+    }
+
     fn oldest<'p>(
         &'p self,
         names: impl IntoIterator<Item = &'p NamespacedName>,
