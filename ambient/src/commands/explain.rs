@@ -10,6 +10,7 @@ mod excerpts;
 mod findings;
 mod hints;
 mod legacy;
+mod membership;
 mod path;
 mod report;
 mod site;
@@ -124,6 +125,9 @@ pub(crate) fn evaluate(question: &Question, proxies: &Proxies) -> Result<Explana
     let ztunnels = &proxies.ztunnels;
     if ztunnels.uses_cluster() {
         explanation.excerpts = excerpts::read(&explanation, ztunnels);
+        explanation
+            .notes
+            .extend(membership::notes(&explanation, &ztunnels.cluster));
     }
     explanation
         .notes

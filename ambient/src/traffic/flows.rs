@@ -8,7 +8,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use super::sample::{Name, Path, Reporter, Security, Subject};
-use super::stats::{Connections, Stats};
+use super::stats::{Connections, Requests, Stats};
 use crate::client::proxies::ProxyKind;
 
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
@@ -44,6 +44,46 @@ pub(super) struct Flows {
 /// The namespace and rule, and the service.
 type RouteKey = (Name, Option<Name>);
 
+pub(super) const DENIED_BEFORE_ROUTING: &str = "(denied before routing)";
+
+/// One proxy's denied requests by service, and how many of them it has counted for a route.
+#[derive(Default)]
+struct Unrouted(BTreeMap<Option<Name>, (Requests, u64)>);
+
+impl Unrouted {
+    fn add(&mut self, subject: &Subject, stats: &Stats) {
+        let Some(requests) = stats
+            .requests
+            .as_ref()
+            .filter(|requests| requests.denied > 0)
+        else {
+            return;
+        };
+        match subject {
+            Subject::Route { service, .. } => {
+                self.0.entry(service.clone()).or_default().1 += requests.denied
+            }
+            Subject::Outbound(path) => {
+                let (all, _) = self.0.entry(path.service.clone()).or_default();
+                all.total.add(requests.total);
+                all.denied += requests.denied;
+            }
+            Subject::Inbound(_) => {}
+        }
+    }
+
+    fn into_denials(self) -> impl Iterator<Item = (Option<Name>, Requests)> {
+        self.0
+            .into_iter()
+            .filter_map(|(service, (mut all, routed))| {
+                all.denied = all.denied.checked_sub(routed).filter(|left| *left > 0)?;
+                all.total.per_second *= all.denied as f64 / all.total.count.max(1) as f64;
+                all.total.count = all.denied;
+                Some((service, all))
+            })
+    }
+}
+
 /// What both ends of a connection agree on.
 type Ends = (Name, Name, Security);
 
@@ -64,7 +104,9 @@ impl Flows {
                     .proxies
                     .insert(reporter.workload.clone(), reporter.clone());
             }
+            let mut unrouted = Unrouted::default();
             for (subject, stats) in report {
+                unrouted.add(subject, &stats);
                 let sum = match subject {
                     Subject::Route { rule, service } => {
                         let owner = service.as_ref().unwrap_or(&reporter.workload);
@@ -86,6 +128,20 @@ impl Flows {
                     }
                 };
                 sum.add(&stats);
+            }
+            for (service, requests) in unrouted.into_denials() {
+                let name = match &service {
+                    Some(service) => Name::new(&service.namespace, DENIED_BEFORE_ROUTING),
+                    None => Name::new(
+                        &reporter.workload.namespace,
+                        &format!("{DENIED_BEFORE_ROUTING} at {}", reporter.workload.name),
+                    ),
+                };
+                flows
+                    .routes
+                    .entry((name, service))
+                    .or_default()
+                    .add_requests(Some(&requests));
             }
         }
         let direct = merge(outbound, inbound);

@@ -110,6 +110,10 @@ fn routes(flows: &Flows, filter: &Filter) -> Vec<Row> {
             object.map(|(_, name)| name),
             service.as_ref().map(|service| &*service.name),
         ];
+        // A gateway does not know for which route or namespace such a request was.
+        if service.is_none() && rule.name.starts_with(super::flows::DENIED_BEFORE_ROUTING) {
+            return true;
+        }
         filter.has_namespace(&rule.namespace)
             && (filter.name.as_deref()).is_none_or(|name| names.contains(&Some(name)))
             && (filter.to.as_ref()).is_none_or(|to| service.iter().any(|name| to.matches(name)))

@@ -579,6 +579,6 @@ fn a_waypoints_denials_count_for_the_gateways_route() {
             &Filter::default(),
             "/requests/denied"
         ),
-        json!({"r": 5})
+        json!({"r": 5, "(denied before routing)": 5})
     );
 }

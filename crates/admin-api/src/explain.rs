@@ -139,6 +139,9 @@ pub struct Decision {
     /// The evaluated policies.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub policies: Vec<String>,
+    /// How the call compares with the rules of policies and routes.
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub rules: Vec<String>,
     /// The ext_authz providers that must allow the request first, each with the matching rule.
     #[serde(rename = "asks", skip_serializing_if = "Vec::is_empty")]
     pub authorizers: Vec<String>,
@@ -165,7 +168,30 @@ pub struct Decision {
     pub next: Option<Box<Call>>,
 }
 
+/// Stands for the unknown address of a client outside the cluster. It is reserved for documentation.
+pub const ASSUMED_ADDRESS: IpAddr = IpAddr::V4(std::net::Ipv4Addr::new(203, 0, 113, 1));
+
 impl Decision {
+    /// Adds the first few to [`Self::rules`].
+    pub fn add_rules(&mut self, lines: Vec<String>) {
+        const MAX_LINES: usize = 8;
+
+        let omitted = lines.len().saturating_sub(MAX_LINES);
+        self.rules.extend(lines.into_iter().take(MAX_LINES));
+        self.rules
+            .extend((omitted > 0).then(|| format!("and {omitted} more")));
+    }
+
+    /// Records that a rule was evaluated with [`ASSUMED_ADDRESS`].
+    pub fn depends_on_address(&mut self, rule: impl std::fmt::Display) {
+        let step = format!(
+            "{rule}, which depends on the client's address: give that instead of `outside`"
+        );
+        if !self.unchecked.contains(&step) {
+            self.unchecked.push(step);
+        }
+    }
+
     pub fn allowing(reason: impl ToString) -> Self {
         Self {
             allowed: true,

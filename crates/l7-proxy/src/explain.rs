@@ -95,6 +95,7 @@ async fn run_all(
             decision,
             endpoints,
             other_seeds,
+            ..
         } = silently(run_once(copy, downstream.clone(), mode)).await;
         seeds.extend(other_seeds);
 

@@ -86,20 +86,23 @@ pub fn decide(policies: &PolicySet, conn: &ConnectionAttrs) -> ConnectionVerdict
 
 /// Why the GatewayPolicies of its listener refuse a TCP or TLS connection, if they do.
 pub(crate) fn listener_denial(xds: &XdsState, conn: &ConnectionAttrs) -> Option<Arc<str>> {
+    let denial = listener_policies(xds, conn)?
+        .check_address(Some(conn.source_ip))
+        .err()?;
+    Some(denial.to_string().into())
+}
+
+pub(crate) fn listener_policies<'x>(
+    xds: &'x XdsState,
+    conn: &ConnectionAttrs,
+) -> Option<&'x l7_rules::gateway_policy::Policies> {
     let server_name = conn.server_name.get().and_then(Option::as_deref);
     let listeners = xds.listeners.as_ref()?;
     let port = conn.destination.port();
-    let policies = match conn.protocol {
+    Some(match conn.protocol {
         network_policy::Protocol::Udp => listeners.flow_policies(port),
         _ => listeners.connection_policies(port, server_name),
-    };
-    Some(
-        policies
-            .check_address(Some(conn.source_ip))
-            .err()?
-            .to_string()
-            .into(),
-    )
+    })
 }
 
 /// A snapshot of the policies and JWT rules that apply to one destination.
@@ -178,7 +181,7 @@ impl EffectivePolicies {
         if self.is_served { all } else { &[] }
     }
 
-    fn policies(&self) -> impl Iterator<Item = &Policy> + Clone {
+    pub(crate) fn policies(&self) -> impl Iterator<Item = &Policy> + Clone {
         let per_service = self.service.iter().flat_map(|service| service.policies());
         self.waypoint_wide(&self.settings.policies)
             .iter()

@@ -265,6 +265,13 @@ impl<'c> RequestContext<'c> {
 
         let port = self.current_port()?;
         let port = port.as_ref().map(CurrentPort::get);
+        if let Some(simulation) = &self.downstream.proxy.simulation {
+            simulation.trace().routes = simulate::compare_routes(
+                self.downstream,
+                port,
+                &request.route_attrs(self.downstream),
+            );
+        }
         let matched = ingress::find_route(self.downstream, &request)?;
         let action = self.match_route(port, matched.as_ref(), &mut request)?;
         if let Some(action) = action

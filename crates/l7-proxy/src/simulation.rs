@@ -2,11 +2,16 @@
 //! Collects the decisions on a hypothetical call. The code for real calls reports here instead of connecting, waiting, or running
 //! an authorizer or a plugin.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 
-use admin_api::explain::{Call, Decision, Passed, Payload, Protocol, TunnelClaims};
+use admin_api::explain::{
+    ASSUMED_ADDRESS, Call, Decision, Passed, Payload, Protocol, TunnelClaims,
+};
 use admin_api::ztunnel::{Hop, HopTarget, Transport};
 use hbone::wire::{PORT, RequestSource};
+use l7_rules::authz::rbac;
+use l7_rules::gateway_policy::Policies;
+use l7_rules::route::Comparison;
 use parking_lot::{Mutex, MutexGuard};
 use proxy_core::explain::{ENDPOINT_SAMPLES, are_replicas, other_cluster, summarize};
 use spiffe::SpiffeId;
@@ -33,6 +38,8 @@ pub(crate) struct Trace {
     pub decision: Decision,
     /// For each workload that load balancing picks from.
     pub endpoints: Vec<Result<Call, Failure>>,
+    /// The routes that could apply.
+    pub routes: Vec<Comparison>,
     /// A seed for each other result of routing.
     pub other_seeds: Vec<u64>,
 }
@@ -57,6 +64,30 @@ impl Simulation {
     /// Records a step that could refuse the call.
     pub(crate) fn skip(&self, step: impl ToString) {
         self.trace().decision.unchecked.push(step.to_string());
+    }
+
+    #[cold]
+    pub(crate) fn compare_policies<'p>(
+        &self,
+        policies: impl Iterator<Item = &'p rbac::Policy> + Clone,
+        access: &rbac::AccessContext<'_>,
+    ) {
+        let decision = &mut self.trace().decision;
+        decision.add_rules(rbac::explain(policies.clone(), access));
+        if let Some(rule) = rbac::rule_on_address(policies, access, ASSUMED_ADDRESS) {
+            decision.depends_on_address(rule);
+        }
+    }
+
+    #[cold]
+    pub(crate) fn compare_address(&self, policies: &Policies, address: Option<IpAddr>) {
+        if address == Some(ASSUMED_ADDRESS)
+            && let Some(name) = policies.with_addresses()
+        {
+            self.trace()
+                .decision
+                .depends_on_address(format_args!("GatewayPolicy {name}"));
+        }
     }
 
     /// In the first run, finds the seeds for the others.

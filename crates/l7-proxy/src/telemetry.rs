@@ -5,6 +5,7 @@
 mod access_log;
 mod connection_tap;
 mod decisions;
+mod failing_calls;
 mod failure_entry;
 pub(crate) mod records;
 pub(crate) mod request_record;
@@ -34,6 +35,7 @@ use tracing::Level;
 
 pub use self::decisions::DecisionLog;
 use self::decisions::DecisionMetrics;
+pub use self::failing_calls::FailingCalls;
 pub use self::failure_entry::FailureEntry;
 pub use self::tap::{RequestFilter, RequestTaps, TapParams};
 use crate::failure::{Failure, Flag, PluginFault};
@@ -108,6 +110,7 @@ pub struct Recorder {
     requests: RequestMetrics,
     decisions: DecisionMetrics,
     recent_failures: RecentFailures<FailureEntry>,
+    pub failing_calls: FailingCalls,
     taps: Arc<RequestTaps>,
     /// Limits the log lines for rejected clients outside the mesh, who could flood the log. Metrics count all.
     rejection_log: LogThrottle<MAX_REJECTIONS_LOGGED>,
@@ -280,6 +283,7 @@ impl Recorder {
             metrics,
             cached: HandleCache::new(workers, CACHED_LABEL_SETS),
             recent_failures: RecentFailures::default(),
+            failing_calls: FailingCalls::default(),
             taps: Arc::default(),
             rejection_log: LogThrottle::default(),
         })

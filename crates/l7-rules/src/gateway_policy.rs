@@ -217,6 +217,16 @@ impl Policies {
             .try_for_each(|policy| policy.check_address(address))
     }
 
+    /// The name of one that has address lists.
+    pub fn with_addresses(&self) -> Option<&str> {
+        Some(
+            &self
+                .iter()
+                .find(|policy| policy.check_address(None).is_err())?
+                .name,
+        )
+    }
+
     pub fn body_limit(&self) -> Option<BodyLimit> {
         self.iter().find_map(|policy| {
             Some(BodyLimit {

@@ -36,7 +36,7 @@ pub use fault::{Abort, DirectResponse};
 pub use filters::ExternalAuth;
 use foldhash::HashMap;
 use http::{HeaderMap, HeaderValue, Method, StatusCode};
-pub use http_table::{HttpTable, RouteMatch};
+pub use http_table::{Comparison, HttpTable, RouteMatch};
 use mesh::NamespacedHostname;
 pub use rule::{ForwardAction, ResponseEdits, Rule};
 use serde_json::{Map, Value};

@@ -9,12 +9,15 @@
 //! - a workload that references an unknown policy denies all connections. The policy usually arrives soon, so the
 //!   caller may wait for it before acting on the decision: see [`PolicySet::missing`].
 
+mod explain;
+
 use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use spiffe::SpiffeId;
 
+pub use self::explain::explain;
 use crate::policy::{
     Action, Clause, Enforcement, Match, Policy, RequestRules, Rule, RulesDigest,
     ServiceAccountMatch, Sources, StringMatch, Values,

@@ -46,7 +46,7 @@ pub use address::{
     NetworkCidr, Ports,
 };
 pub use authorize::{
-    Connection, Decision, DenyReason, DryRun, PolicyName, PolicySet, RuleName, authorize,
+    Connection, Decision, DenyReason, DryRun, PolicyName, PolicySet, RuleName, authorize, explain,
 };
 pub use balance::{NoEndpoint, PortRule, Upstream};
 pub use batch::{AddressBatch, PolicyBatch, Rejection, Update};

@@ -55,6 +55,57 @@ fn explain_quotes_the_rule_that_denies() -> Result<()> {
 }
 
 #[test]
+fn explain_names_the_field_by_which_a_rule_matches_or_not() -> Result<()> {
+    expect(
+        "explain shop/client http://fixed/admin",
+        1,
+        &["DENY policy shop/fixed rule 0 matches: 80 is in ports; /admin is in paths"],
+    )?;
+    expect(
+        "explain shop/client http://fixed/Admin",
+        0,
+        &["DENY policy shop/fixed rule 0 does not match: /Admin is not in paths"],
+    )
+    .map(drop)
+}
+
+const NARROW: &str = "---
+{apiVersion: gateway.networking.k8s.io/v1, kind: HTTPRoute, metadata: {name: narrow, namespace: shop},
+ spec: {parentRefs: [{name: edge}], hostnames: [narrow.example], rules: [{matches: [{path: {value: /api}}], backendRefs: [{name: fixed, port: 80}]}]}}
+---
+{apiVersion: security.istio.io/v1, kind: AuthorizationPolicy, metadata: {name: narrow, namespace: shop},
+ spec: {targetRefs: [{group: gateway.networking.k8s.io, kind: Gateway, name: edge}], action: DENY,
+        rules: [{from: [{source: {ipBlocks: [192.0.2.0/24]}}], to: [{operation: {hosts: [narrow.example], paths: [/api/a]}}]}]}}";
+
+#[test]
+fn explain_says_how_a_path_differs_from_a_route() -> Result<()> {
+    lab().apply(NARROW)?;
+    expect(
+        "explain outside http://narrow.example/apis",
+        1,
+        &["shop/narrow rule 0 does not match: the path /apis is neither /api nor below /api/"],
+    )
+    .map(drop)
+}
+
+#[test]
+fn explain_needs_the_address_of_an_outside_client_only_if_a_rule_depends_on_it() -> Result<()> {
+    lab().apply(NARROW)?;
+    expect(
+        "explain outside http://narrow.example/api/a",
+        2,
+        &["depends on the client's address"],
+    )?;
+    expect(
+        "explain 192.0.2.1 http://narrow.example/api/a",
+        1,
+        &["192.0.2.1 is in ipBlocks"],
+    )?;
+    expect("explain 198.51.100.1 http://narrow.example/api/a", 0, &[])?;
+    expect("explain outside http://narrow.example/api/b", 0, &[]).map(drop)
+}
+
+#[test]
 fn explain_has_no_verdict_on_the_tls_of_a_backend() -> Result<()> {
     lab().apply(
         "---

@@ -97,13 +97,31 @@ impl Explainer {
                 of_decisions(vec![Decision::refusing("this proxy accepts only tunnels")])
             }
         };
-        with_last_failure(
+        let mut report = with_last_failure(
             Report {
                 cluster: proxy.local.cluster_id.to_string(),
                 ..report
             },
             self.last_failure(&parsed.call),
-        )
+        );
+
+        let payload = &parsed.call.payload;
+        if proxy
+            .recorder
+            .failing_calls
+            .contains(payload.authority(), &payload.path)
+        {
+            for decision in report
+                .decisions
+                .iter_mut()
+                .filter(|decision| decision.unchecked.is_empty())
+            {
+                decision.unchecked.push(
+                    "the backend, at which the last such request failed: repeat it".to_owned(),
+                );
+            }
+        }
+        report
     }
 
     async fn of_tunnel(

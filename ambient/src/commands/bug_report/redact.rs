@@ -74,7 +74,7 @@ impl Redactor {
     pub(super) fn for_objects(objects: &mut [Document]) -> Self {
         let mut redactor = Self::default();
         for object in &mut *objects {
-            trim(object);
+            trim(&mut object.value);
             redactor.hide_free_text(&mut object.value);
         }
         for object in objects {
@@ -149,10 +149,11 @@ pub(super) fn dump(mut json: Value) -> Value {
     json
 }
 
-/// Drops the annotations of others, and a pod's commands, variables, probes, volumes and termination messages.
-fn trim(object: &mut Document) {
-    let is_pod = object.kind() == "Pod";
-    let value = &mut object.value;
+/// Drops the annotations of others, and the commands, variables, probes, volumes and termination messages of a pod or a pod template.
+fn trim(value: &mut Value) {
+    if let Some(template) = value.pointer_mut("/spec/template") {
+        trim(template);
+    }
     retain(value.pointer_mut("/metadata"), |key| key != "managedFields");
     for path in ["/metadata", "/spec/metadata", "/spec/infrastructure"] {
         let is_of_mesh = |key: &str| {
@@ -181,7 +182,7 @@ fn trim(object: &mut Document) {
             .unwrap_or_else(|| HIDDEN.into());
     }
 
-    if is_pod {
+    if value.pointer("/spec/containers").is_some() {
         retain(value.pointer_mut("/spec"), |key| POD_FIELDS.contains(&key));
         for path in ["/spec/containers", "/spec/initContainers"] {
             items(value, path).for_each(|container| {
@@ -229,6 +230,7 @@ mod tests {
     fn no_free_text_of_an_object_is_kept() {
         for object in [
             json!({"kind": "Pod", "spec": {"containers": [{"image": "kept", "args": ["s3"], "env": [{"name": "A", "value": "s3"}]}]}}),
+            json!({"spec": {"template": {"metadata": {"annotations": {"a": "s3"}}, "spec": {"containers": [{"image": "kept", "args": ["s3"]}]}}}}),
             json!({"metadata": {"annotations": {"kubectl.kubernetes.io/last-applied-configuration": "s3", "istio.io/dry-run": "kept"}}}),
             json!({"spec": {"requestHeaderModifier": {"set": [{"name": "kept", "value": "s3"}]}}}),
             json!({"spec": {"when": [{"key": "request.headers[kept]", "values": ["s3"]}]}}),

@@ -2,9 +2,9 @@
 //! Reads the source, the destination and the request, and writes the names as ztunnel takes them.
 
 use std::cell::LazyCell;
-use std::net::{IpAddr, Ipv4Addr};
+use std::net::IpAddr;
 
-use admin_api::explain::{Payload, Protocol};
+use admin_api::explain::{ASSUMED_ADDRESS, Payload, Protocol};
 use clap::Args;
 use http::uri::PathAndQuery;
 use http::{HeaderName, HeaderValue, Method};
@@ -14,9 +14,6 @@ use crate::client::admin::Error;
 use crate::client::proxies::Proxies;
 use crate::names::Names;
 use crate::traffic::{Kind, Resource};
-
-/// The address of the source `outside`. It is reserved for documentation.
-const OUTSIDE_ADDRESS: IpAddr = IpAddr::V4(Ipv4Addr::new(203, 0, 113, 1));
 
 #[derive(Debug, Args)]
 pub(crate) struct RequestArgs {
@@ -79,7 +76,7 @@ impl Ends {
         };
 
         let source = match &**source {
-            "outside" => Source::Outside(OUTSIDE_ADDRESS),
+            "outside" => Source::Outside(ASSUMED_ADDRESS),
             _ if source.parse::<IpAddr>().is_ok() => Source::Workload(source.clone()),
             _ => Source::Workload(qualified(source, namespace_of)?),
         };

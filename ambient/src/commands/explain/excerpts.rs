@@ -47,6 +47,7 @@ struct Targets {
     target_refs: Vec<Reference>,
     parent_refs: Vec<Reference>,
     host: Option<String>,
+    #[serde(alias = "hostnames")]
     hosts: Vec<String>,
     gateways: Vec<String>,
 }
@@ -56,7 +57,6 @@ struct Selection<'e> {
     touched: Touched,
     /// NAMESPACE/POD of the waypoints and gateways.
     proxies: Vec<&'e str>,
-    has_ingress: bool,
 }
 
 pub(super) fn read(explanation: &Explanation, ztunnels: &Ztunnels) -> Vec<Excerpt> {
@@ -75,7 +75,6 @@ pub(super) fn read(explanation: &Explanation, ztunnels: &Ztunnels) -> Vec<Excerp
             .flat_map(|hop| &hop.server)
             .map(|server| &*server.workload)
             .collect(),
-        has_ingress: hops.clone().any(|hop| hop.to == HopTarget::Ingress),
     };
     let touched = &selection.touched;
     let has_plaintext = hops.clone().any(|hop| {
@@ -158,10 +157,12 @@ pub(super) fn read(explanation: &Explanation, ztunnels: &Ztunnels) -> Vec<Excerp
                 .unwrap_or("the mesh pods of its namespace")
         )
     }));
-    all.extend((!fields.is_empty()).then(|| Excerpt {
-        object: "AuthorizationPolicies that this call does not pass".to_owned(),
-        fields,
-    }));
+    all.extend(
+        (explanation.verdict() == Verdict::Allowed && !fields.is_empty()).then(|| Excerpt {
+            object: "AuthorizationPolicies that this call does not pass".to_owned(),
+            fields,
+        }),
+    );
     all
 }
 
@@ -204,7 +205,7 @@ impl Selection<'_> {
             "Gateway" => {
                 object.text("/spec/gatewayClassName") != crate::commands::waypoint::gateway::CLASS
             }
-            "RequestAuthentication" if targets.peek().is_none() => self.has_ingress,
+            "RequestAuthentication" if targets.peek().is_none() => self.touched.has_ingress,
             "VirtualService"
                 if self.touched.is_unrouted && spec.gateways.iter().any(|name| name != "mesh") =>
             {

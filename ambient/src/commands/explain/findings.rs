@@ -39,12 +39,21 @@ impl Touched {
             })
     }
 
-    fn is_nearby(&self, finding: &Finding) -> bool {
+    fn is_nearby(&self, finding: &Finding, problems: &Problems) -> bool {
         let kind = finding.object.split(' ').next().unwrap_or_default();
         let is_for_ingress = INGRESS_KINDS.iter().any(|part| kind.contains(part));
         let is_candidate =
             DETACHED.iter().any(|code| code.name() == finding.code) && kind != "Service";
-        let is_near = self.namespaces.contains(finding.namespace());
+        // A route that is known to be for other hosts, or for a gateway that the call does not pass, is not meant for it.
+        let has_hosts = problems
+            .affects
+            .get(&finding.object)
+            .is_some_and(|affected| !affected.hosts.is_empty());
+        let is_elsewhere = is_for_ingress
+            && kind != "Gateway"
+            && (has_hosts && !finding.message.contains("hosts")
+                || !self.has_ingress && finding.message.contains("listener"));
+        let is_near = self.namespaces.contains(finding.namespace()) && !is_elsewhere;
         // The object may be in the wrong namespace.
         let mut words = finding.message.split([' ', '/', '=', ',', '.']);
         let names_service = words.any(|word| {
@@ -68,7 +77,7 @@ pub(super) fn related(explanation: &Explanation, problems: &Problems) -> Vec<Fin
     related.extend(
         others
             .into_iter()
-            .filter(|finding| touched.is_nearby(finding)),
+            .filter(|finding| touched.is_nearby(finding, problems)),
     );
     related.truncate(MAX_FINDINGS);
     related

@@ -7,7 +7,11 @@ use super::path::Verdict;
 use super::{Explanation, excerpts};
 
 /// Words in a proxy's reason, and the hint. The first match counts.
-const BY_REASON: [(&[&str], &str); 11] = [
+const BY_REASON: [(&[&str], &str); 12] = [
+    (
+        &["http2 error"],
+        "the proxy speaks HTTP/2 to the backend, which may not: correct the name or appProtocol of the Service's port, or the DestinationRule's h2UpgradePolicy",
+    ),
     (
         &["not valid for name", "NotValidForName", "subjectAltName"],
         "the backend's certificate is for another name: correct tls.sni or subjectAltNames in the DestinationRule, or the BackendTLSPolicy's hostname",
@@ -37,7 +41,12 @@ const BY_REASON: [(&[&str], &str); 11] = [
         "the DestinationRule's connectionPool is too small for the load",
     ),
     (
-        &["connection broke"],
+        &[
+            "connection broke",
+            "invalid HTTP",
+            "connection closed before",
+            "connection error",
+        ],
         "the backend may not speak the protocol that the name or appProtocol of the Service's port declares; one that serves HTTPS needs a BackendTLSPolicy",
     ),
     (

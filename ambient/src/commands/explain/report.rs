@@ -100,6 +100,13 @@ impl Lines {
             "route",
             decision.route.as_deref().map(with_plain_rule_numbers),
         );
+        self.details(
+            "rule",
+            decision
+                .rules
+                .iter()
+                .map(|rule| with_plain_rule_numbers(rule)),
+        );
         self.details("backend", &decision.destination);
         self.details("subset", &decision.subset);
         self.details("note", &decision.notes);

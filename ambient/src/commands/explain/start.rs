@@ -23,10 +23,20 @@ pub(super) fn explain(
     ends: &Ends,
     options: &Options,
 ) -> Result<Explanation, Error> {
-    let is_unknown_source = |error: &Error| {
+    // An outside client may also be the endpoint of a ServiceEntry. Then it is the gateway's host that ztunnel does not know.
+    let is_outside = |error: &Error, source: &str| {
+        let is_outside_mesh = || {
+            site.depart(Dial {
+                source,
+                host: source,
+                port: Some(1),
+                protocol: None,
+            })
+            .is_ok_and(|summary| summary.source.node.is_empty())
+        };
         error
             .response(StatusCode::NOT_FOUND)
-            .is_some_and(|message| message.starts_with("source"))
+            .is_some_and(|message| message.starts_with("source") || is_outside_mesh())
     };
     let result = match &ends.source {
         Source::Outside(address) => from_outside(site, *address, ends, options),
@@ -38,7 +48,7 @@ pub(super) fn explain(
             )),
             (address, None) => {
                 from_ztunnel(site, source, ends, options).or_else(|error| match address {
-                    Ok(address) if is_unknown_source(&error) => {
+                    Ok(address) if is_outside(&error, source) => {
                         from_outside(site, address, ends, options)
                     }
                     _ => Err(error),

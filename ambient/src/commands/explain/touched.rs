@@ -15,6 +15,7 @@ pub(super) struct Touched {
     pub(super) hosts: BTreeSet<String>,
     /// Of the destinations.
     pub(super) namespaces: BTreeSet<String>,
+    pub(super) has_ingress: bool,
     /// An ingress gateway has no listener or route for the call.
     pub(super) is_unrouted: bool,
 }
@@ -72,6 +73,7 @@ impl Touched {
                     .iter()
                     .map(|rule| Vec::from_iter(rule.split(' ').take(2)).join(" ")),
             );
+            touched.has_ingress |= hop.to == HopTarget::Ingress;
             touched.is_unrouted |= hop.to == HopTarget::Ingress
                 && !decision.allowed
                 && matches!(decision.status, None | Some(404));

@@ -46,6 +46,9 @@ impl RequestContext<'_> {
         if let (Some(history), None) = (&self.downstream.history, &self.backend_attrs) {
             history.record(&access);
         }
+        if let Some(simulation) = &proxy.simulation {
+            simulation.compare_policies(policies.policies(), &access);
+        }
         let mut decision = policies.decide(&access);
         if let Some(rule) = request.dry_run_denial {
             decision.dry_run = Some(Verdict::Denied(Some(rule)));

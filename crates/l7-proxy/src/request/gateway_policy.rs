@@ -218,6 +218,9 @@ fn check_address(
     let settings = proxy.state.read().settings.clone();
     let address = settings
         .and_then(|settings| settings.remote_ip(peer.addr.ip(), None, &request.head.headers));
+    if let Some(simulation) = &proxy.simulation {
+        simulation.compare_address(policies, address);
+    }
     policies
         .check_address(address)
         .map_err(|denial| LocalReply::denied(denial.to_string()))

@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use admin_api::explain::{Payload, Protocol};
 use http::{HeaderMap, Request, StatusCode, header};
-use l7_rules::route::{LocalAction, RouteAction};
+use l7_rules::route::{Comparison, LocalAction, Port, RouteAction, RouteRequest, Table};
 
 use super::attempt::Forwarder;
 use super::{LocalReply, RequestContext};
@@ -40,11 +40,52 @@ pub(crate) async fn simulate(
 
     let trace = &mut *simulation.trace();
     trace.decision.request = Some(format!("{method} {path}"));
+    let others = other_rules(
+        std::mem::take(&mut trace.routes),
+        trace.decision.route.as_deref(),
+    );
+    trace.decision.add_rules(others);
     ctx.record.decision().describe(&mut trace.decision);
     if let Some(reply) = reply.filter(|_| trace.endpoints.is_empty()) {
         reply.describe(&mut trace.decision);
     }
     Ok(())
+}
+
+#[cold]
+pub(super) fn compare_routes(
+    downstream: &DownstreamConnection,
+    port: Option<&Port>,
+    request: &RouteRequest<'_>,
+) -> Vec<Comparison> {
+    match port.and_then(|port| port.table(downstream.peer.namespace())) {
+        _ if downstream.outside().is_some() => {
+            downstream.proxy.state.read().routes.compare(request)
+        }
+        Some(Table::Http(table)) => table.compare(request),
+        _ => Vec::new(),
+    }
+}
+
+/// Why each rule but the chosen one does not get the request.
+fn other_rules(mut all: Vec<Comparison>, chosen: Option<&str>) -> Vec<String> {
+    all.retain(|one| Some(&*one.rule) != chosen);
+    all.sort();
+    all.dedup();
+    let describe = |Comparison {
+                        unmet_path,
+                        unmet_condition,
+                        rule,
+                    }| match (unmet_path.or(unmet_condition), chosen) {
+        (Some(unmet), _) => format!("{rule} does not match: {unmet}"),
+        (None, Some(_)) => {
+            format!("{rule} matches too, but is less specific, later, newer or on another listener")
+        }
+        (None, None) => {
+            format!("{rule} matches, but the listener for this host and port does not serve it")
+        }
+    };
+    all.into_iter().map(describe).collect()
 }
 
 /// Records the rule, and finds its other results.

@@ -9,6 +9,7 @@ use crate::connect::{self, Pick};
 use crate::downstream::DownstreamConnection;
 use crate::failure::Failure;
 use crate::policy::inbound::{self, InboundCaller};
+use crate::policy::{EffectivePolicies, listener_policies};
 use crate::simulation::{Simulation, call_to};
 
 pub(crate) async fn simulate(
@@ -72,6 +73,16 @@ pub(crate) fn authorize(
     downstream: &DownstreamConnection,
     simulation: &Simulation,
 ) -> Result<(), Failure> {
+    let attrs = downstream.tracked.attrs();
+    let xds = downstream.proxy.state.read();
+    if let Some(policies) = listener_policies(&xds, attrs) {
+        simulation.compare_address(policies, Some(attrs.source_ip));
+    }
+    if let Ok(policies) = EffectivePolicies::lookup(&xds, attrs.service.as_ref()) {
+        simulation.compare_policies(policies.policies(), &policies.tcp_context(attrs));
+    }
+    drop(xds);
+
     super::authorize(downstream)?.describe(&mut simulation.trace().decision);
     Ok(())
 }

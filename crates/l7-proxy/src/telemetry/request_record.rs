@@ -510,6 +510,20 @@ impl RequestRecord {
         let received = self.received.bytes();
         let duration = self.started_at.elapsed();
 
+        let failing = &self.recorder.failing_calls;
+        match flag {
+            Flag::None if self.upstream.is_some() => failing.remove(&self.authority, &self.path),
+            // The next proxy explains its own refusals.
+            _ if error
+                .as_deref()
+                .and_then(admin_api::explain::refusal_status)
+                .is_some() => {}
+            Flag::UpstreamConnectionFailure
+            | Flag::UpstreamConnectionTermination
+            | Flag::UpstreamTimeout => failing.insert(&self.authority, &self.path),
+            _ => {}
+        }
+
         // Plugins go first, because they may set values for metrics and logs.
         #[cfg(feature = "wasm")]
         self.notify_observer(flag, error.as_deref(), duration);

@@ -18,6 +18,7 @@
 
 mod condition;
 mod decide;
+mod explain;
 mod forwarded_for;
 mod pattern;
 mod template;
@@ -33,6 +34,7 @@ use spiffe::SpiffeId;
 
 use self::condition::Condition;
 pub use self::decide::{CustomMatch, Decision, RuleRef, Verdict, custom_matches, decide, verdict};
+pub use self::explain::{explain, rule_on_address};
 pub use self::forwarded_for::remote_ip;
 pub(crate) use self::pattern::{Case, Cidr, Pattern};
 pub use self::template::Template;

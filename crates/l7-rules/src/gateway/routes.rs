@@ -20,7 +20,7 @@ use super::hostname;
 use super::listeners::{Listener, ListenerPort, Listeners};
 use crate::pattern::{PatternError, limit_searches};
 use crate::route::merged::{MatchedRoute, MergedTable, Seniority, SingleRoute};
-use crate::route::{RouteError, RouteRequest, Rule, TcpTable, TcpTarget};
+use crate::route::{Comparison, RouteError, RouteRequest, Rule, TcpTable, TcpTarget};
 use crate::validate::split_host;
 
 /// A compiled [`GatewayRoute`].
@@ -356,6 +356,28 @@ impl Routes {
             }
         }
         Routing::NoRoute
+    }
+
+    /// Compares a request with the routes for its host, on any listener.
+    pub fn compare(&self, request: &RouteRequest<'_>) -> Vec<Comparison> {
+        const MAX_COMPARED: usize = 64;
+
+        let host = hostname::normalize(split_host(request.authority).map_or("", |(host, _)| host));
+        let has_host = |route: &&Arc<Route>| {
+            route
+                .hosts()
+                .any(|(_, key)| hostname::matching_keys(&host).any(|matching| *matching == *key))
+        };
+        let compare = |route: &Arc<Route>| match &route.body {
+            Body::Http(route) => route.table.compare(request),
+            Body::Opaque(_) | Body::Unsupported => Vec::new(),
+        };
+        self.by_name
+            .values()
+            .filter(has_host)
+            .take(MAX_COMPARED)
+            .flat_map(compare)
+            .collect()
     }
 
     /// Istio's name for the virtual host of a request: the most specific hostname with routes, and the listener's port.

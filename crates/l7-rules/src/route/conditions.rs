@@ -157,6 +157,51 @@ impl Conditions {
             && (self.expression.as_ref()).is_none_or(|expression| expression.matches(request))
     }
 
+    /// Names the first condition that a request does not meet.
+    pub(super) fn unmet(&self, request: &RouteRequest<'_>) -> Option<String> {
+        if let Some(method) = self
+            .method
+            .as_ref()
+            .filter(|method| *method != request.method)
+        {
+            return Some(format!("the method is not {method}"));
+        }
+        if let Some((key, value)) = self
+            .headers
+            .iter()
+            .find(|(key, value)| !value.matches_key(key, request))
+        {
+            return Some(match key {
+                HeaderKey::Header(name)
+                    if name != header::HOST && !request.headers.contains_key(name) =>
+                {
+                    format!("the header {name} is missing")
+                }
+                HeaderKey::Header(name) => format!("the header {name} {}", value.difference()),
+                HeaderKey::Pseudo(pseudo) => {
+                    format!("{} {}", pseudo.value(request), value.difference())
+                }
+                HeaderKey::Claim(keys) => format!(
+                    "the verified token's claim {} is missing, or {}",
+                    keys.join("."),
+                    value.difference()
+                ),
+            });
+        }
+        if let Some((name, value)) = self
+            .query
+            .iter()
+            .find(|(name, value)| !value.matches_query(name, request.query, self.dialect))
+        {
+            return Some(format!(
+                "the query parameter {name} is missing, or {}",
+                value.difference()
+            ));
+        }
+        (!self.matches(request))
+            .then(|| "withoutHeaders or another condition excludes the request".to_owned())
+    }
+
     /// As Linkerd matches a Server's route: any one value of a repeated header or parameter is enough. Otherwise a
     /// caller could avoid a restricted route by adding a second value.
     pub(super) fn matches_any_value(&self, request: &RouteRequest<'_>) -> bool {
@@ -224,6 +269,13 @@ impl ValueMatcher {
                 problems.push(format!("{context}: unsupported match type"));
                 Self::Any
             }
+        }
+    }
+
+    fn difference(&self) -> &'static str {
+        match self {
+            Self::Pattern(_) => "does not match the regular expression as a whole",
+            Self::Exact(_) | Self::Any => "is not the exact, case-sensitive value",
         }
     }
 

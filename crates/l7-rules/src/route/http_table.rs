@@ -41,6 +41,14 @@ pub(super) struct Match {
     replace_len: Option<usize>,
 }
 
+/// How a request differs from one match of a rule. The closest sort first.
+#[derive(Debug, PartialEq, Eq, PartialOrd, Ord)]
+pub struct Comparison {
+    pub unmet_path: Option<String>,
+    pub unmet_condition: Option<String>,
+    pub rule: String,
+}
+
 /// The rule that matched a request.
 #[derive(Debug, Clone, Copy)]
 pub struct RouteMatch<'t> {
@@ -62,6 +70,27 @@ impl HttpTable {
     /// Compiles routes that are matched in the given order.
     pub(super) fn in_order(routes: &[HttpRoute]) -> Self {
         Self::build(routes.iter().collect(), Matches::InOrder(Vec::new()))
+    }
+
+    /// For each match of each rule, the first condition that the request does not meet.
+    pub fn compare(&self, request: &RouteRequest<'_>) -> Vec<Comparison> {
+        let compare = |path: &PathMatcher, entry: &Match| Comparison {
+            unmet_path: path.unmet(request.path),
+            unmet_condition: entry.conditions.unmet(request),
+            rule: self.rules[entry.rule].name.to_string(),
+        };
+        let compare_all = || match &self.matches {
+            Matches::ByPrecedence(index) => index
+                .entries()
+                .iter()
+                .map(|(path, entry)| compare(path, entry))
+                .collect(),
+            Matches::InOrder(list) => list
+                .iter()
+                .map(|(path, entry)| compare(path, entry))
+                .collect(),
+        };
+        pattern::limit_searches(compare_all).unwrap_or_default()
     }
 
     fn build(ordered: Vec<&HttpRoute>, matches: Matches) -> Self {

@@ -33,7 +33,7 @@ impl Seniority {
 #[derive(Debug)]
 pub(crate) struct SingleRoute {
     seniority: Seniority,
-    table: HttpTable,
+    pub(crate) table: HttpTable,
     in_order: bool,
     /// The index of the first match that accepts every request, or else the number of matches.
     catch_all: usize,

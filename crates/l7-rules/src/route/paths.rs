@@ -276,6 +276,36 @@ impl<T> PathIndex<T> {
         Some((matched.map(|(_, value)| value).or_else(catch_all)?, 0))
     }
 
+    /// Each value with its matcher, in arbitrary order.
+    pub(super) fn entries(&self) -> Vec<(PathMatcher, &T)> {
+        let mut all = Vec::from_iter(
+            self.patterns
+                .iter()
+                .map(|(pattern, value)| (PathMatcher::Pattern(pattern.clone()), value)),
+        );
+        for (path, values) in &self.exact {
+            all.extend(
+                values
+                    .iter()
+                    .map(|value| (PathMatcher::Exact(path.clone()), value)),
+            );
+        }
+        let mut open = vec![(String::new(), &self.nodes[0])];
+        while let Some((prefix, node)) = open.pop() {
+            all.extend(
+                node.values
+                    .iter()
+                    .map(|value| (PathMatcher::Prefix(prefix.as_str().into()), value)),
+            );
+            open.extend(
+                node.children
+                    .iter()
+                    .map(|(segment, child)| (format!("{prefix}/{segment}"), &self.nodes[*child])),
+            );
+        }
+        all
+    }
+
     fn deepest_node(&self, path: &str) -> usize {
         let mut index = 0;
         for segment in segments(path) {
@@ -296,6 +326,25 @@ fn segments(path: &str) -> impl Iterator<Item = &str> {
 }
 
 impl PathMatcher {
+    /// Says how a path differs, unless it matches.
+    pub(super) fn unmet(&self, path: &str) -> Option<String> {
+        self.match_len(path).is_none().then(|| match self {
+            Self::Exact(exact) => format!("the path {path} is not exactly {exact}"),
+            Self::Prefix(prefix) => {
+                format!("the path {path} is neither {prefix} nor below {prefix}/")
+            }
+            Self::Pattern(PathPattern::Start(start, _)) => {
+                format!("the path {path} does not start with the literal {start}")
+            }
+            Self::Pattern(PathPattern::Grpc { .. }) => {
+                format!("{path} is another gRPC service or method")
+            }
+            Self::Pattern(PathPattern::Regex(..)) | Self::Any => {
+                format!("the path {path} does not match the regular expression as a whole")
+            }
+        })
+    }
+
     /// Whether every path matches.
     pub(super) fn is_any(&self) -> bool {
         match self {

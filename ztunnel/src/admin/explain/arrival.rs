@@ -74,17 +74,18 @@ pub(crate) fn arrive(
         address: destination,
         protocol,
     };
-    let mut verdict = match (is_captured, protocol) {
+    let (mut verdict, rules) = match (is_captured, protocol) {
         (true, _) => authorize(
             ctx,
             parsed,
             &application,
             is_from_waypoint.then_some(parsed),
         ),
-        (false, Protocol::Udp) => {
-            no_policy("no mesh policy applies: the destination's UDP is not captured")
-        }
-        (false, _) => no_policy(NO_POLICIES_OUTSIDE),
+        (false, Protocol::Udp) => (
+            no_policy("no mesh policy applies: the destination's UDP is not captured"),
+            Vec::new(),
+        ),
+        (false, _) => (no_policy(NO_POLICIES_OUTSIDE), Vec::new()),
     };
 
     let inbound = Inbound {
@@ -102,6 +103,10 @@ pub(crate) fn arrive(
     );
 
     let mut decision = Decision::from(verdict);
+    decision.add_rules(rules);
+    if peer == api::ASSUMED_ADDRESS && !decision.policies.is_empty() {
+        decision.depends_on_address("any address rule of the pod's policies");
+    }
     if protocol == Protocol::Tcp && workload.sidecar_for(destination.port()).is_some() {
         decision
             .unchecked
@@ -172,13 +177,13 @@ fn route_inbound(
     Ok(route::next_hop(store, workload, address.ip(), network, ports, authority)?.destination)
 }
 
-/// `trusted` is the call if it comes from the pod's waypoint, whose claims then count.
+/// `trusted` is the call if it comes from the pod's waypoint, whose claims then count. Also returns why other rules do not match.
 fn authorize(
     ctx: ExplainContext<'_>,
     parsed: &ParsedCall,
     application: &Application,
     trusted: Option<&ParsedCall>,
-) -> PolicyVerdict {
+) -> (PolicyVerdict, Vec<String>) {
     let mut policies = ctx.store.policies_for(&application.workload);
     let enforced = trusted
         .and_then(|trusted| trusted.call.claims.enforced_rules)
@@ -193,5 +198,8 @@ fn authorize(
         caller: trusted.and_then(|trusted| trusted.caller.as_ref()),
         destination: application.address,
     };
-    evaluate(&policies, &connection)
+    (
+        evaluate(&policies, &connection),
+        mesh::explain(&policies, &connection),
+    )
 }

@@ -13,13 +13,13 @@ use crate::validate::path;
 
 #[derive(Debug)]
 pub(super) struct Condition {
-    attribute: Attribute,
+    pub(super) attribute: Attribute,
     /// The attribute must match none of the values, or be absent.
-    negated: bool,
+    pub(super) negated: bool,
 }
 
 #[derive(Debug)]
-enum Attribute {
+pub(super) enum Attribute {
     Principal(Box<[Pattern]>),
     Namespace(Box<[Pattern]>),
     ServiceAccount(Box<[Pattern]>),
@@ -33,7 +33,7 @@ enum Attribute {
 }
 
 #[derive(Debug)]
-enum HttpAttribute {
+pub(super) enum HttpAttribute {
     Host(Comparison, Box<[Pattern]>),
     Method(Box<[Pattern]>),
     Path(Comparison, Box<[Pattern]>),
@@ -47,7 +47,7 @@ enum HttpAttribute {
 
 /// How to compare a value that upstream servers may interpret in more than one way.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum Comparison {
+pub(super) enum Comparison {
     /// A match admits the request: only the value as sent counts, and repeated headers are one list.
     Literal,
     /// A match denies the request, so equivalent forms match too: a host without its port or trailing dot, a
