@@ -43,7 +43,7 @@ pub(crate) fn list(ztunnels: &Ztunnels) -> Objects {
     objects
 }
 
-/// Reads a Secret or a ConfigMap.
+/// Reads a namespaced object of the core group.
 pub(crate) fn find(cluster: &Cluster, key: &ObjectKey) -> Result<Option<Document>, Error> {
     let (Some(Ok(namespace)), Ok(name)) = (key.namespace.as_deref().map(name), name(&key.name))
     else {

@@ -3,7 +3,7 @@
 //!
 //! [`ends`] reads the source and the destination, and [`start`] finds the first proxy. [`walk`] passes the call from one proxy to
 //! the next, and a [`site`] reaches those of one cluster. [`path`] and [`report`] are pure, and make the verdict and the output.
-//! [`findings`] and [`excerpts`] add what the cluster has on the objects that the call has [`touched`].
+//! [`findings`], [`excerpts`] and [`remarks`] add what the cluster has on the objects that the call has [`touched`].
 
 mod ends;
 mod excerpts;
@@ -12,6 +12,7 @@ mod hints;
 mod legacy;
 mod membership;
 mod path;
+mod remarks;
 mod report;
 mod site;
 mod start;
@@ -124,7 +125,7 @@ pub(crate) fn evaluate(question: &Question, proxies: &Proxies) -> Result<Explana
 
     let ztunnels = &proxies.ztunnels;
     if ztunnels.uses_cluster() {
-        explanation.excerpts = excerpts::read(&explanation, ztunnels);
+        excerpts::add(&mut explanation, &ends.host, ztunnels);
         explanation
             .notes
             .extend(membership::notes(&explanation, &ztunnels.cluster));

@@ -35,7 +35,7 @@ use tracing::Level;
 
 pub use self::decisions::DecisionLog;
 use self::decisions::DecisionMetrics;
-pub use self::failing_calls::FailingCalls;
+pub use self::failing_calls::{BackendFailure, FailingCalls};
 pub use self::failure_entry::FailureEntry;
 pub use self::tap::{RequestFilter, RequestTaps, TapParams};
 use crate::failure::{Failure, Flag, PluginFault};

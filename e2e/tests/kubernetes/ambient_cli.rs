@@ -131,7 +131,7 @@ fn waypoint_commands_apply_list_report_and_delete_waypoints() -> Result<()> {
     );
     let error = cli.stderr("waypoint apply -n nowhere")?;
     ensure!(
-        error.contains(r#"(NotFound): namespaces "nowhere" not found"#),
+        error.contains("namespace nowhere: it does not exist"),
         "{error}"
     );
 
@@ -534,6 +534,8 @@ waypoints
   warn  shop/late is not ready: ambient waypoint status late -n shop
 ztunnels
   FAIL  can't be queried: /api/v1/namespaces/istio-system/pods?labelSelector=app%3Dztunnel: no ztunnel runs
+
+Result: FAILED. Failures: 1. Warnings: 4.
 "
     );
     assert_eq!((code, installed), (Some(1), expected));

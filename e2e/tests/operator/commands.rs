@@ -71,7 +71,8 @@ fn explain_names_the_field_by_which_a_rule_matches_or_not() -> Result<()> {
 
 const NARROW: &str = "---
 {apiVersion: gateway.networking.k8s.io/v1, kind: HTTPRoute, metadata: {name: narrow, namespace: shop},
- spec: {parentRefs: [{name: edge}], hostnames: [narrow.example], rules: [{matches: [{path: {value: /api}}], backendRefs: [{name: fixed, port: 80}]}]}}
+ spec: {parentRefs: [{name: edge}], hostnames: [narrow.example], rules: [{matches: [{path: {value: /api}}], backendRefs: [{name: fixed, port: 80}]},
+        {matches: [{path: {value: /loop}}], filters: [{type: RequestRedirect, requestRedirect: {scheme: http}}]}]}}
 ---
 {apiVersion: security.istio.io/v1, kind: AuthorizationPolicy, metadata: {name: narrow, namespace: shop},
  spec: {targetRefs: [{group: gateway.networking.k8s.io, kind: Gateway, name: edge}], action: DENY,
@@ -84,6 +85,32 @@ fn explain_says_how_a_path_differs_from_a_route() -> Result<()> {
         "explain outside http://narrow.example/apis",
         1,
         &["shop/narrow rule 0 does not match: the path /apis is neither /api nor below /api/"],
+    )
+    .map(drop)
+}
+
+#[test]
+fn explain_reports_a_redirect_to_the_same_url() -> Result<()> {
+    lab().apply(NARROW)?;
+    expect(
+        "explain outside http://narrow.example/loop",
+        1,
+        &["redirect loop"],
+    )
+    .map(drop)
+}
+
+#[test]
+fn explain_says_that_a_headless_service_has_no_target_port() -> Result<()> {
+    lab().apply(
+        "---
+{apiVersion: v1, kind: Service, metadata: {name: headless, namespace: shop},
+ spec: {clusterIP: None, selector: {app: vault}, ports: [{name: http, port: 80, targetPort: 8080}]}}",
+    )?;
+    expect(
+        "explain shop/client http://headless/",
+        1,
+        &["Service shop/headless: it is headless"],
     )
     .map(drop)
 }

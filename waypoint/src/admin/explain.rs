@@ -11,6 +11,7 @@ use http::{HeaderName, HeaderValue, Method, StatusCode};
 use l7_proxy::downstream::Downstream;
 use l7_proxy::failure::{Failure, Flag};
 use l7_proxy::proxy::Proxy;
+use l7_proxy::telemetry::BackendFailure;
 use ops::admin::{AdminRequest, AdminResponse, json, text};
 use ops::workers::WorkerId;
 use proxy_core::explain::{InvalidCall, LastFailure, ParsedCall, field, with_last_failure};
@@ -106,19 +107,23 @@ impl Explainer {
         );
 
         let payload = &parsed.call.payload;
-        if proxy
+        let failure = proxy
             .recorder
             .failing_calls
-            .contains(payload.authority(), &payload.path)
+            .get(payload.authority(), &payload.path);
+        for decision in report
+            .decisions
+            .iter_mut()
+            .filter(|decision| decision.next.is_some())
         {
-            for decision in report
-                .decisions
-                .iter_mut()
-                .filter(|decision| decision.unchecked.is_empty())
-            {
-                decision.unchecked.push(
-                    "the backend, at which the last such request failed: repeat it".to_owned(),
-                );
+            match failure {
+                Some(BackendFailure::NoResponse) if decision.unchecked.is_empty() => {
+                    decision.unchecked.push("the backend, at which the last such request failed: repeat it".to_owned());
+                }
+                Some(BackendFailure::Status(status)) => decision.notes.push(format!(
+                    "the backend itself responded {status} to the last such request: check that the route's backend, and any rewrite of the host or path, are what the application expects"
+                )),
+                _ => {}
             }
         }
         report

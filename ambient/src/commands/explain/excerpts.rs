@@ -14,7 +14,7 @@ use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 use super::touched::Touched;
-use super::{Explanation, Verdict};
+use super::{Explanation, Verdict, remarks};
 use crate::client::ztunnels::Ztunnels;
 use crate::client::{concurrently, objects};
 use crate::commands::finding::object_name;
@@ -57,13 +57,16 @@ struct Selection<'e> {
     touched: Touched,
     /// NAMESPACE/POD of the waypoints and gateways.
     proxies: Vec<&'e str>,
+    /// The name that the client calls, if ztunnel has found no Service for it. It may be that of a headless one, or of its pod.
+    unresolved: Option<&'e str>,
 }
 
-pub(super) fn read(explanation: &Explanation, ztunnels: &Ztunnels) -> Vec<Excerpt> {
+/// Adds the excerpts, and the remarks on their objects.
+pub(super) fn add(explanation: &mut Explanation, host: &str, ztunnels: &Ztunnels) {
     // Objects of the same name may differ in another cluster.
     let steps = explanation.paths[0].steps.iter();
     if steps.clone().any(|step| step.cluster.is_some()) {
-        return Vec::new();
+        return;
     }
     let hops = steps.clone().flat_map(|step| &step.hop);
     let at_l7 = hops
@@ -71,15 +74,17 @@ pub(super) fn read(explanation: &Explanation, ztunnels: &Ztunnels) -> Vec<Excerp
         .filter(|hop| matches!(hop.to, HopTarget::Waypoint | HopTarget::Ingress));
     let selection = Selection {
         touched: Touched::new(explanation),
+        unresolved: explanation.summary.service.is_none().then_some(host),
         proxies: at_l7
             .flat_map(|hop| &hop.server)
             .map(|server| &*server.workload)
             .collect(),
     };
     let touched = &selection.touched;
-    let has_plaintext = hops.clone().any(|hop| {
+    let plaintext = hops.clone().find(|hop| {
         hop.client_identity.is_none() && hop.server.as_ref().is_some_and(|server| server.in_mesh)
     });
+    let has_plaintext = plaintext.is_some();
 
     let mut lists = BTreeSet::new();
     for (kind, name) in touched
@@ -108,7 +113,7 @@ pub(super) fn read(explanation: &Explanation, ztunnels: &Ztunnels) -> Vec<Excerp
     }
     // What could have been meant to deny the call, or else what could have been meant to serve it.
     let others: &[Kind] = match explanation.verdict() {
-        Verdict::Allowed => &[Kind::ServiceEntry, Kind::AuthorizationPolicy],
+        Verdict::Allowed => &[Kind::ServiceEntry, Kind::Service, Kind::AuthorizationPolicy],
         _ if touched.is_unrouted => &[Kind::Gateway, Kind::IstioGateway],
         _ => &[Kind::ServiceEntry, Kind::Service],
     };
@@ -126,16 +131,53 @@ pub(super) fn read(explanation: &Explanation, ztunnels: &Ztunnels) -> Vec<Excerp
     let listed = concurrently(&Vec::from_iter(lists), |(kind, namespace)| {
         objects::of_kind(&ztunnels.cluster, *kind, *namespace)
     });
-    let mut all = Vec::from_iter(
+    let mut selected = Vec::from_iter(
         listed
             .iter()
             .flatten()
             .flatten()
-            .filter(|object| selection.has(object))
-            .map(excerpt),
+            .filter(|object| selection.has(object)),
     );
-    all.sort_by_key(|excerpt| !touched.objects.contains(&excerpt.object));
-    all.truncate(MAX_OBJECTS);
+    let call = remarks::Call {
+        path: &explanation.paths[0],
+        touched,
+        destination: &explanation.summary.destination,
+    };
+    let mut notes = Vec::from_iter(
+        selected
+            .iter()
+            .flat_map(|object| call.remarks(object))
+            .take(MAX_OBJECTS),
+    );
+    notes.extend(
+        plaintext
+            .filter(|_| listed.iter().all(Result::is_ok))
+            .and_then(|hop| {
+                let pod =
+                    super::membership::find_pod(&ztunnels.cluster, &hop.server.as_ref()?.workload)?;
+                let policies = Vec::from_iter(
+                    selected
+                        .iter()
+                        .copied()
+                        .filter(|object| object.kind() == "PeerAuthentication"),
+                );
+                Some(remarks::on_plaintext(
+                    &policies,
+                    &pod,
+                    hop.address.rsplit(':').next()?,
+                    &ztunnels.system_namespace,
+                ))
+            }),
+    );
+
+    selected.sort_by_key(|object| {
+        !touched.objects.contains(&object_name(
+            object.kind(),
+            object.namespace(),
+            object.name(),
+        ))
+    });
+    let mut all = Vec::from_iter(selected.into_iter().take(MAX_OBJECTS).map(excerpt));
 
     let unapplied = listed
         .iter()
@@ -159,11 +201,12 @@ pub(super) fn read(explanation: &Explanation, ztunnels: &Ztunnels) -> Vec<Excerp
     }));
     all.extend(
         (explanation.verdict() == Verdict::Allowed && !fields.is_empty()).then(|| Excerpt {
-            object: "AuthorizationPolicies that this call does not pass".to_owned(),
+            object: "AuthorizationPolicies that are not on the path of this call".to_owned(),
             fields,
         }),
     );
-    all
+    explanation.excerpts = all;
+    explanation.notes.extend(notes);
 }
 
 impl Selection<'_> {
@@ -201,6 +244,14 @@ impl Selection<'_> {
             }
             "AuthorizationPolicy" => false,
             "PeerAuthentication" => true,
+            "Service"
+                if object.text("/spec/clusterIP") == "None"
+                    && self.unresolved.is_some_and(|host| {
+                        host.split('.').any(|label| label == object.name())
+                    }) =>
+            {
+                true
+            }
             "Service" => is_host(object.name(), object.namespace()),
             "Gateway" => {
                 object.text("/spec/gatewayClassName") != crate::commands::waypoint::gateway::CLASS
@@ -303,11 +354,15 @@ pub(super) fn entry_for(host: &str, ztunnels: &Ztunnels) -> Option<String> {
         )
         .is_empty()
     };
-    let Excerpt { object, fields } = excerpt(entries.iter().find(is_similar)?);
-    Some(format!(
-        "; compare the hosts, exportTo and resolution of {object}: {}",
-        fields.join("; ")
-    ))
+    let entry = entries.iter().find(is_similar)?;
+    let Excerpt { object, fields } = excerpt(entry);
+    let Object::<Targets> { spec, .. } = parse_leniently(&entry.value);
+    let cause = match entry.text("/spec/resolution") {
+        _ if spec.hosts.iter().all(|listed| listed != host) => "has only a similar host",
+        "" | "NONE" => "has resolution NONE and so gets no address; use DNS, or list addresses",
+        _ => "has the host, so its exportTo excludes the client, or it has no address",
+    };
+    Some(format!("; {object} {cause} ({})", fields.join("; ")))
 }
 
 /// The unverified claims of each JWT in the request's headers.

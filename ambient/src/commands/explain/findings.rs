@@ -61,8 +61,11 @@ impl Touched {
                 .iter()
                 .any(|host| host.split('.').next() == Some(word))
         });
-        is_candidate && (is_near || names_service || self.is_unrouted && is_for_ingress)
-            || is_near && kind == "Gateway"
+        let is_for_listener = !self.has_ingress && finding.message.contains("certificateRefs");
+        is_candidate
+            && !is_for_listener
+            && (is_near || names_service || self.is_unrouted && is_for_ingress)
+            || is_near && kind == "Gateway" && !is_for_listener
     }
 }
 

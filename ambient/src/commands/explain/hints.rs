@@ -7,7 +7,15 @@ use super::path::Verdict;
 use super::{Explanation, excerpts};
 
 /// Words in a proxy's reason, and the hint. The first match counts.
-const BY_REASON: [(&[&str], &str); 12] = [
+const BY_REASON: [(&[&str], &str); 14] = [
+    (
+        &["endpoints is ready"],
+        "the Service's pods fail their readiness probe, or are starting or terminating",
+    ),
+    (
+        &["Jwt is expired", "Jwt not yet"],
+        "compare the token's exp and nbf with the time",
+    ),
     (
         &["http2 error"],
         "the proxy speaks HTTP/2 to the backend, which may not: correct the name or appProtocol of the Service's port, or the DestinationRule's h2UpgradePolicy",

@@ -1,11 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Says why a pod on the path is not in the mesh.
 
-use kinds::Document;
+use kinds::{Document, Kind, ObjectKey};
 use serde_json::Value;
 
 use super::Explanation;
-use crate::client::kubectl::{Cluster, name};
+use crate::client::kubectl::Cluster;
+use crate::client::objects;
 use crate::commands::waypoint::gateway::DATAPLANE_MODE;
 
 /// What the user may not read is left out.
@@ -18,26 +19,29 @@ pub(super) fn notes(explanation: &Explanation, cluster: &Cluster) -> Vec<String>
     let endpoints = hops
         .filter(|hop| hop.to == admin_api::ztunnel::HopTarget::Endpoint)
         .flat_map(|hop| &hop.server);
-    let find = |list: &str, name: &str| cluster.find::<Value>(list, name).ok()?.map(Document::from);
 
     let outside = [&explanation.summary.source]
         .into_iter()
         .chain(endpoints)
         .filter(|pod| !pod.in_mesh);
     let notes = outside.filter_map(|summary| {
-        let (namespace, pod) = summary.workload.split_once('/')?;
-        let namespace = name(namespace).ok()?;
-        let pod = find(
-            &format!("/api/v1/namespaces/{namespace}/pods"),
-            &name(pod).ok()?,
-        )?;
-        let cause = cause(&pod, &find("/api/v1/namespaces", &namespace)?);
+        let pod = find_pod(cluster, &summary.workload)?;
+        let namespace = cluster
+            .find::<Value>("/api/v1/namespaces", pod.namespace())
+            .ok()??;
+        let cause = cause(&pod, &namespace.into());
         Some(format!(
             "the pod {} is not in the mesh: {cause}",
             summary.workload
         ))
     });
     notes.collect()
+}
+
+/// Reads NAMESPACE/POD.
+pub(super) fn find_pod(cluster: &Cluster, pod: &str) -> Option<Document> {
+    let (namespace, name) = pod.split_once('/')?;
+    objects::find(cluster, &ObjectKey::namespaced(Kind::Pod, namespace, name)).ok()?
 }
 
 fn cause(pod: &Document, namespace: &Document) -> String {

@@ -185,7 +185,7 @@ impl<'w> Walk<'w> {
     }
 }
 
-/// Shows the request as it arrives, and the headers that are not passed on.
+/// Shows the request as it arrives, and how it is changed. A redirect to the same URL never ends.
 fn describe_request(Call { payload, .. }: &Call, decision: &mut Decision) {
     if decision.request.is_some() || payload.protocol == Some(Protocol::Http) {
         decision.request = Some(format!(
@@ -196,7 +196,38 @@ fn describe_request(Call { payload, .. }: &Call, decision: &mut Decision) {
         ));
     }
 
+    let scheme = if payload.protocol == Some(Protocol::Https) {
+        "https"
+    } else {
+        "http"
+    };
+    let to_itself = format!(" to {scheme}://{}{}", payload.authority(), payload.path);
+    if decision.status.is_some()
+        && decision
+            .destination
+            .as_ref()
+            .is_some_and(|redirect| redirect.ends_with(&to_itself))
+    {
+        decision.allowed = false;
+        decision.reason = "redirect loop: the rule matches its own target; narrow its match, or attach it only to the HTTP listener with sectionName".to_owned();
+    }
+
     let Some(next) = &decision.next else { return };
+    for (part, before, after) in [
+        ("host", payload.authority(), next.payload.authority()),
+        ("path", &*payload.path, &*next.payload.path),
+    ] {
+        if before != after {
+            let remark = if after.contains("//") && !before.contains("//") {
+                ", with a double slash: match the prefix with its trailing slash"
+            } else {
+                ""
+            };
+            decision
+                .notes
+                .push(format!("rewrites the {part} {before} to {after}{remark}"));
+        }
+    }
     for (name, value) in payload
         .headers
         .iter()

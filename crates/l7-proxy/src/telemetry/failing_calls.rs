@@ -5,8 +5,15 @@ use std::hash::BuildHasher as _;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 const SLOTS: usize = 1024;
+const STATUS_BITS: u64 = u16::MAX as u64;
 
-/// The hashes of hosts and paths. One that has the slot of another replaces it.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum BackendFailure {
+    NoResponse,
+    Status(u16),
+}
+
+/// The hashes of hosts and paths, each with a status. One that has the slot of another replaces it.
 pub struct FailingCalls {
     slots: Box<[AtomicU64; SLOTS]>,
     hasher: foldhash::quality::RandomState,
@@ -24,25 +31,30 @@ impl Default for FailingCalls {
 impl FailingCalls {
     fn slot(&self, host: &str, target: &str) -> (&AtomicU64, u64) {
         let hash = self.hasher.hash_one((host, target.split('?').next()));
-        (&self.slots[hash as usize % SLOTS], hash)
+        (&self.slots[hash as usize % SLOTS], hash & !STATUS_BITS)
     }
 
-    pub(super) fn insert(&self, host: &str, target: &str) {
-        let (slot, hash) = self.slot(host, target);
-        slot.store(hash, Ordering::Relaxed);
-    }
-
-    /// Each successful request calls it, so it writes only if it must.
-    pub(super) fn remove(&self, host: &str, target: &str) {
-        let (slot, hash) = self.slot(host, target);
-        if slot.load(Ordering::Relaxed) == hash {
-            slot.store(0, Ordering::Relaxed);
+    /// Each forwarded request calls it, so a success writes only if it must.
+    pub(super) fn record(&self, host: &str, target: &str, failure: Option<BackendFailure>) {
+        let (slot, key) = self.slot(host, target);
+        match failure {
+            Some(BackendFailure::NoResponse) => slot.store(key, Ordering::Relaxed),
+            Some(BackendFailure::Status(status)) => {
+                slot.store(key | u64::from(status), Ordering::Relaxed)
+            }
+            None if slot.load(Ordering::Relaxed) & !STATUS_BITS == key => {
+                slot.store(0, Ordering::Relaxed)
+            }
+            None => {}
         }
     }
 
-    pub fn contains(&self, host: &str, target: &str) -> bool {
-        let (slot, hash) = self.slot(host, target);
-        slot.load(Ordering::Relaxed) == hash
+    pub fn get(&self, host: &str, target: &str) -> Option<BackendFailure> {
+        let (slot, key) = self.slot(host, target);
+        match u16::try_from(slot.load(Ordering::Relaxed) ^ key).ok()? {
+            0 => Some(BackendFailure::NoResponse),
+            status => Some(BackendFailure::Status(status)),
+        }
     }
 }
 
@@ -53,10 +65,15 @@ mod tests {
     #[test]
     fn a_call_fails_until_the_same_path_succeeds() {
         let calls = FailingCalls::default();
-        calls.insert("web", "/a?1");
-        calls.remove("web", "/b");
-        assert!(calls.contains("web", "/a") && !calls.contains("db", "/a"));
-        calls.remove("web", "/a?2");
-        assert!(!calls.contains("web", "/a"));
+        for failure in [BackendFailure::NoResponse, BackendFailure::Status(404)] {
+            calls.record("web", "/a?1", Some(failure));
+            calls.record("web", "/b", None);
+            assert_eq!(
+                [calls.get("web", "/a"), calls.get("db", "/a")],
+                [Some(failure), None]
+            );
+            calls.record("web", "/a?2", None);
+            assert_eq!(calls.get("web", "/a"), None);
+        }
     }
 }

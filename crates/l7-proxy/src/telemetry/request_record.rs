@@ -33,7 +33,7 @@ use crate::body::grpc_messages::{MessageCounter, RequestBodyStats};
 use crate::endpoints::{BreakerPermit, EndpointGuard, ResolvedEndpoint};
 use crate::failure::{Failure, Flag};
 use crate::labels::{ConnectionSecurity, MetricLabels, Reporter, peer_attributes};
-use crate::telemetry::{ConnectionInfo, DecisionLog, Recorder};
+use crate::telemetry::{BackendFailure, ConnectionInfo, DecisionLog, Recorder};
 
 /// Label sets whose metric handles are cached per worker.
 const CACHED_LABEL_SETS: usize = 4096;
@@ -510,9 +510,15 @@ impl RequestRecord {
         let received = self.received.bytes();
         let duration = self.started_at.elapsed();
 
-        let failing = &self.recorder.failing_calls;
+        let record = |failure| {
+            self.recorder
+                .failing_calls
+                .record(&self.authority, &self.path, failure)
+        };
         match flag {
-            Flag::None if self.upstream.is_some() => failing.remove(&self.authority, &self.path),
+            Flag::None if self.upstream.is_some() => {
+                record((self.key.code >= 400).then_some(BackendFailure::Status(self.key.code)))
+            }
             // The next proxy explains its own refusals.
             _ if error
                 .as_deref()
@@ -520,7 +526,7 @@ impl RequestRecord {
                 .is_some() => {}
             Flag::UpstreamConnectionFailure
             | Flag::UpstreamConnectionTermination
-            | Flag::UpstreamTimeout => failing.insert(&self.authority, &self.path),
+            | Flag::UpstreamTimeout => record(Some(BackendFailure::NoResponse)),
             _ => {}
         }
 

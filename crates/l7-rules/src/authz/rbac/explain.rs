@@ -34,6 +34,9 @@ pub fn explain<'p>(
             (true, false) if verdict.is_denied() && action == Action::Allow => {
                 "matches, but a DENY rule comes first".to_owned()
             }
+            (true, false) if action == Action::Audit => {
+                "matches, but AUDIT only logs, and denies nothing".to_owned()
+            }
             (false, true) => format!("does not match: {}", why_not_matched(rule, access)),
             _ => continue,
         };
