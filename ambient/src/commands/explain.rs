@@ -125,7 +125,7 @@ pub(crate) fn evaluate(question: &Question, proxies: &Proxies) -> Result<Explana
 
     let ztunnels = &proxies.ztunnels;
     if ztunnels.uses_cluster() {
-        excerpts::add(&mut explanation, &ends.host, ztunnels);
+        excerpts::add(&mut explanation, &ends, ztunnels);
         explanation
             .notes
             .extend(membership::notes(&explanation, &ztunnels.cluster));
@@ -144,5 +144,6 @@ pub(crate) fn evaluate(question: &Question, proxies: &Proxies) -> Result<Explana
                 .push(format!("misconfigurations were not checked: {error}")),
         }
     }
+    findings::mark_blocked_tunnels(&mut explanation);
     Ok(explanation)
 }

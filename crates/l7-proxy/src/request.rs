@@ -469,6 +469,13 @@ impl<'c> RequestContext<'c> {
         }
         if let Some(action) = &action {
             self.extra_headers.cors = action.cors_headers(&request.head.headers).map(Box::new);
+            if let Some(simulation) = &self.downstream.proxy.simulation {
+                simulate::cors(
+                    simulation,
+                    &request.head.headers,
+                    self.extra_headers.cors.as_deref(),
+                );
+            }
             if let Some(rule) = action.rule() {
                 self.gateway_policies.admit_at_rule(
                     self.downstream,

@@ -13,6 +13,7 @@ use kinds::{Document, Kind};
 use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
+use super::ends::Ends;
 use super::touched::Touched;
 use super::{Explanation, Verdict, remarks};
 use crate::client::ztunnels::Ztunnels;
@@ -31,8 +32,19 @@ const AT_L7: [Kind; 3] = [
     Kind::DestinationRule,
     Kind::BackendTLSPolicy,
 ];
-/// They say little, or may hold credentials.
-const OMITTED: [&str; 5] = ["group", "jwks", "set", "add", "body"];
+/// Their values may be credentials.
+const HIDDEN: [&str; 4] = ["jwks", "set", "add", "body"];
+/// So may that of a condition on a header or parameter with one of these in its name.
+const CREDENTIAL_WORDS: [&str; 8] = [
+    "-key",
+    "_key",
+    "apikey",
+    "-token",
+    "secret",
+    "password",
+    "authorization",
+    "cookie",
+];
 
 #[derive(Serialize)]
 pub(super) struct Excerpt {
@@ -62,7 +74,7 @@ struct Selection<'e> {
 }
 
 /// Adds the excerpts, and the remarks on their objects.
-pub(super) fn add(explanation: &mut Explanation, host: &str, ztunnels: &Ztunnels) {
+pub(super) fn add(explanation: &mut Explanation, ends: &Ends, ztunnels: &Ztunnels) {
     // Objects of the same name may differ in another cluster.
     let steps = explanation.paths[0].steps.iter();
     if steps.clone().any(|step| step.cluster.is_some()) {
@@ -74,7 +86,7 @@ pub(super) fn add(explanation: &mut Explanation, host: &str, ztunnels: &Ztunnels
         .filter(|hop| matches!(hop.to, HopTarget::Waypoint | HopTarget::Ingress));
     let selection = Selection {
         touched: Touched::new(explanation),
-        unresolved: explanation.summary.service.is_none().then_some(host),
+        unresolved: explanation.summary.service.is_none().then_some(&ends.host),
         proxies: at_l7
             .flat_map(|hop| &hop.server)
             .map(|server| &*server.workload)
@@ -142,6 +154,8 @@ pub(super) fn add(explanation: &mut Explanation, host: &str, ztunnels: &Ztunnels
         path: &explanation.paths[0],
         touched,
         destination: &explanation.summary.destination,
+        payload: &ends.payload,
+        root_namespace: &ztunnels.system_namespace,
     };
     let mut notes = Vec::from_iter(
         selected
@@ -297,9 +311,6 @@ fn excerpt(object: &Document) -> Excerpt {
             None => fields.push(format!("{key}: {}", flow(value))),
         }
     }
-    if object.kind() == "AuthorizationPolicy" && object.value["spec"]["rules"][0].is_null() {
-        fields.push("no rules, so it matches nothing".to_owned());
-    }
 
     if fields.len() > MAX_FIELDS {
         let omitted = fields.split_off(MAX_FIELDS).len();
@@ -324,17 +335,39 @@ fn kept(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
         .as_object()
         .into_iter()
         .flatten()
-        .filter(move |(key, value)| !OMITTED.contains(&key.as_str()) && !is_empty(value))
+        .filter(move |(key, value)| *key != "group" && !is_empty(value))
 }
 
 /// YAML's flow style, without quotes.
 fn flow(value: &Value) -> String {
     match value {
-        Value::Object(_) => format!(
-            "{{{}}}",
-            Vec::from_iter(kept(value).map(|(key, value)| format!("{key}: {}", flow(value))))
-                .join(", ")
-        ),
+        Value::Object(_) => {
+            let is_credential = |name: &str| {
+                name == "token"
+                    || CREDENTIAL_WORDS
+                        .iter()
+                        .any(|word| name.to_lowercase().contains(word))
+            };
+            let names_credential = ["name", "key"]
+                .into_iter()
+                .filter_map(|key| value[key].as_str())
+                .any(is_credential);
+            let field = |(key, value): (&String, &Value)| {
+                let is_value = ["value", "values", "notValues"].contains(&key.as_str());
+                let is_hidden = HIDDEN.contains(&key.as_str())
+                    || is_value && names_credential
+                    || value.is_object() && is_credential(key);
+                format!(
+                    "{key}: {}",
+                    if is_hidden {
+                        "(hidden)".to_owned()
+                    } else {
+                        flow(value)
+                    }
+                )
+            };
+            format!("{{{}}}", Vec::from_iter(kept(value).map(field)).join(", "))
+        }
         Value::Array(items) => format!("[{}]", Vec::from_iter(items.iter().map(flow)).join(", ")),
         other => text(other),
     }
@@ -360,7 +393,10 @@ pub(super) fn entry_for(host: &str, ztunnels: &Ztunnels) -> Option<String> {
     let cause = match entry.text("/spec/resolution") {
         _ if spec.hosts.iter().all(|listed| listed != host) => "has only a similar host",
         "" | "NONE" => "has resolution NONE and so gets no address; use DNS, or list addresses",
-        _ => "has the host, so its exportTo excludes the client, or it has no address",
+        _ if entry.value["spec"]["exportTo"].is_array() => {
+            "has the host, but its exportTo hides it from other namespaces"
+        }
+        _ => "has the host, but no address",
     };
     Some(format!("; {object} {cause} ({})", fields.join("; ")))
 }
@@ -397,8 +433,13 @@ mod tests {
         let spec = json!({"jwtRules": [{"issuer": "a", "jwks": "secret"}, {"headers": {"set": {"a": "secret"}}}]});
         assert_eq!(
             excerpt(&json!({"spec": spec}).into()).fields,
-            ["jwtRules[0]: {issuer: a}", "jwtRules[1]: {headers: {}}"]
+            [
+                "jwtRules[0]: {issuer: a, jwks: (hidden)}",
+                "jwtRules[1]: {headers: {set: (hidden)}}"
+            ]
         );
+        let conditions = json!([{"key": "request.headers[X-Api-Key]", "values": ["s3"]}, {"x-api-key": {"exact": "s3"}}]);
+        assert!(!flow(&conditions).contains("s3"));
     }
 
     #[test]

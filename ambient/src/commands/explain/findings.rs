@@ -51,7 +51,7 @@ impl Touched {
             .is_some_and(|affected| !affected.hosts.is_empty());
         let is_elsewhere = is_for_ingress
             && kind != "Gateway"
-            && (has_hosts && !finding.message.contains("hosts")
+            && (has_hosts && !finding.field.contains("hosts")
                 || !self.has_ingress && finding.message.contains("listener"));
         let is_near = self.namespaces.contains(finding.namespace()) && !is_elsewhere;
         // The object may be in the wrong namespace.
@@ -61,7 +61,7 @@ impl Touched {
                 .iter()
                 .any(|host| host.split('.').next() == Some(word))
         });
-        let is_for_listener = !self.has_ingress && finding.message.contains("certificateRefs");
+        let is_for_listener = !self.has_ingress && finding.field.contains("certificateRefs");
         is_candidate
             && !is_for_listener
             && (is_near || names_service || self.is_unrouted && is_for_ingress)
@@ -82,8 +82,50 @@ pub(super) fn related(explanation: &Explanation, problems: &Problems) -> Vec<Fin
             .into_iter()
             .filter(|finding| touched.is_nearby(finding, problems)),
     );
+    related.retain(|finding| {
+        let is_for_ingress =
+            finding.object.starts_with("Gateway.") || finding.field.starts_with("spec.gateways");
+        touched.has_ingress || !is_for_ingress || touched.objects.contains(&finding.object)
+    });
+    related.sort_by_key(|finding| !touched.objects.contains(&finding.object));
     related.truncate(MAX_FINDINGS);
     related
+}
+
+/// No proxy knows whether the CNI enforces a NetworkPolicy that would block a tunnel.
+pub(super) fn mark_blocked_tunnels(explanation: &mut Explanation) {
+    for finding in explanation
+        .findings
+        .iter()
+        .filter(|finding| finding.code == Code::TunnelBlocked.name())
+    {
+        // The message ends with the workload.
+        let workload = format!(
+            "{}/{}-",
+            finding.namespace(),
+            finding.message.rsplit(' ').next().unwrap_or_default()
+        );
+        for step in explanation
+            .paths
+            .iter_mut()
+            .flat_map(|path| &mut path.steps)
+        {
+            if step
+                .hop
+                .as_ref()
+                .is_some_and(|hop| hop.client_identity.is_some())
+                && format!("{}-", step.place()).starts_with(&workload)
+            {
+                step.decision.unchecked.push(format!(
+                    "whether the CNI enforces {}, which blocks the tunnel",
+                    finding.object
+                ));
+            }
+        }
+    }
+    explanation
+        .paths
+        .sort_by_key(|path| (path.is_retried, path.verdict()));
 }
 
 #[cfg(test)]

@@ -1,9 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
 //! What to look at for a result that names no field. Pure.
 
-use admin_api::explain::Payload;
+use std::collections::BTreeSet;
 
-use super::path::Verdict;
+use admin_api::explain::Payload;
+use admin_api::ztunnel::HopTarget;
+
+use super::path::{Path, Step, Verdict};
 use super::{Explanation, excerpts};
 
 /// Words in a proxy's reason, and the hint. The first match counts.
@@ -77,6 +80,31 @@ pub(super) fn all(explanation: &Explanation, payload: &Payload) -> Vec<String> {
     let mut hints = excerpts::tokens(payload);
     let has_token = !hints.is_empty();
 
+    let backend = |path: &Path| {
+        path.steps.iter().rev().find_map(|step| {
+            step.decision
+                .destination
+                .clone()
+                .map(|backend| (backend, step.decision.subset.clone()))
+        })
+    };
+    let same = explanation
+        .paths
+        .iter()
+        .filter(|other| backend(other) == backend(path))
+        .filter_map(|path| path.steps.last());
+    let pods = BTreeSet::from_iter(
+        same.filter(|step| {
+            step.hop
+                .as_ref()
+                .is_some_and(|hop| hop.to == HopTarget::Endpoint)
+        })
+        .map(Step::place),
+    );
+    if pods.len() > 1 {
+        hints.push(format!("the service's selector or endpoints cover several workloads, which share its calls: {}", Vec::from_iter(pods).join(", ")));
+    }
+
     let causes = [
         Some(deciding.reason()),
         deciding
@@ -96,15 +124,11 @@ pub(super) fn all(explanation: &Explanation, payload: &Payload) -> Vec<String> {
         .excerpts
         .iter()
         .any(|excerpt| excerpt.object.starts_with("RequestAuthentication "));
-    let hint = match path.verdict() {
-        Verdict::Allowed if !has_token => {
-            "the request has no token: a RequestAuthentication requires none, unless an AuthorizationPolicy requires requestPrincipals"
-        }
-        Verdict::NotAllowed if has_token && deciding.decision.reason.contains("policy") => {
-            "a token is read only from the RequestAuthentication's fromHeaders, fromParams and fromCookies, or by default from `authorization: Bearer`"
-        }
-        _ => return hints,
-    };
-    hints.extend(has_authentication.then(|| hint.to_owned()));
+    if has_authentication && !has_token && path.verdict() == Verdict::Allowed {
+        hints.push("the request has no token: a RequestAuthentication requires none, unless an AuthorizationPolicy requires requestPrincipals".to_owned());
+    }
+    if payload.method == "OPTIONS" && deciding.decision.status == Some(403) {
+        hints.push("policies come before a route's CORS settings, and a preflight request has no token: allow the method OPTIONS".to_owned());
+    }
     hints
 }

@@ -228,6 +228,32 @@ fn describe_request(Call { payload, .. }: &Call, decision: &mut Decision) {
                 .push(format!("rewrites the {part} {before} to {after}{remark}"));
         }
     }
+    let values = |payload: &Payload, name: &str| {
+        Vec::from_iter(
+            payload
+                .headers
+                .iter()
+                .filter(|(given, _)| given == name)
+                .map(|(_, value)| value.clone()),
+        )
+    };
+    for (name, _) in payload
+        .headers
+        .iter()
+        .filter(|(name, _)| !["host", "x-forwarded-for"].contains(&name.as_str()))
+    {
+        let (before, after) = (values(payload, name), values(&next.payload, name));
+        if after != before && !after.is_empty() {
+            let change = if after.concat().starts_with(&before.concat()) {
+                "keeps the client's value and adds one, as `add` does and `set` does not"
+            } else {
+                "replaces the client's value"
+            };
+            decision
+                .notes
+                .push(format!("for the header {name}, it {change}"));
+        }
+    }
     for (name, value) in payload
         .headers
         .iter()

@@ -79,7 +79,9 @@ fn other_rules(mut all: Vec<Comparison>, chosen: Option<&str>) -> Vec<String> {
                     }| match (unmet_path.or(unmet_condition), chosen) {
         (Some(unmet), _) => format!("{rule} does not match: {unmet}"),
         (None, Some(_)) => {
-            format!("{rule} matches too, but is less specific, later, newer or on another listener")
+            format!(
+                "{rule} matches too, but has lower precedence: Gateway API ranks by hostname, path, method, headers, query and age, a VirtualService by order"
+            )
         }
         (None, None) => {
             format!("{rule} matches, but the listener for this host and port does not serve it")
@@ -104,6 +106,18 @@ pub(super) fn route<'p>(simulation: &Simulation, decide: impl Fn(u64) -> Option<
     simulation.trace().decision.route = Some(rule.name.to_string());
     if rule.limit.is_some() {
         simulation.note("the route has a rate limit, above which it responds 429");
+    }
+}
+
+#[cold]
+pub(super) fn cors(simulation: &Simulation, request: &HeaderMap, response: Option<&HeaderMap>) {
+    if request.contains_key(header::ORIGIN)
+        && !response
+            .is_some_and(|headers| headers.contains_key(header::ACCESS_CONTROL_ALLOW_ORIGIN))
+    {
+        simulation.note(
+            "the route's CORS settings, if any, do not have this exact Origin in allowOrigins",
+        );
     }
 }
 

@@ -11,6 +11,8 @@ use super::{
 };
 use crate::authz::jwt;
 
+const NO_CLAIM: &str = "a missing claim";
+
 /// Why the deciding rule matches, and why those that would reverse the verdict do not.
 pub fn explain<'p>(
     policies: impl Iterator<Item = &'p Policy> + Clone,
@@ -160,9 +162,45 @@ fn describe(condition: &Condition, access: &AccessContext<'_>) -> String {
         Attribute::Http(HttpAttribute::Host(..)) if value.contains(':') => {
             " (the port is part of the host)"
         }
+        Attribute::Http(HttpAttribute::Path(..)) if has_other_spelling(condition, access) => {
+            " (case, doubled or trailing slashes and parameters count; see pathNormalization)"
+        }
+        Attribute::Http(HttpAttribute::Claim(keys, _))
+            if value == NO_CLAIM && keys[0].contains('.') =>
+        {
+            " (a nested claim is written [a][b])"
+        }
+        Attribute::Http(HttpAttribute::Claim(..))
+            if value.starts_with('"') && value.contains([' ', ',']) =>
+        {
+            " (it is one string, not a list)"
+        }
         _ => "",
     };
     format!("{value} {verb} {field}{remark}")
+}
+
+/// Whether the result would be another for a path that many servers take for the same.
+fn has_other_spelling(condition: &Condition, access: &AccessContext<'_>) -> bool {
+    access.request.is_some_and(|request| {
+        let plain = request
+            .path
+            .split(';')
+            .next()
+            .unwrap_or_default()
+            .to_lowercase()
+            .replace("%2f", "/")
+            .replace("//", "/");
+        [&plain, plain.trim_end_matches('/'), &format!("{plain}/")]
+            .into_iter()
+            .any(|path| {
+                let other = AccessContext {
+                    request: Some(RequestAttrs { path, ..request }),
+                    ..*access
+                };
+                condition.matches(&other, None) != condition.matches(access, None)
+            })
+    })
 }
 
 /// The attribute's name in an AuthorizationPolicy, and the call's value. `None` for an HTTP attribute of a connection.
@@ -235,10 +273,7 @@ fn of_request(attribute: &HttpAttribute, request: &RequestAttrs<'_>) -> (String,
         }
         HttpAttribute::Claim(keys, _) => {
             let value = request.jwt.map(|claims| {
-                jwt::claim(claims, keys).map_or(
-                    "a claim that the token lacks".to_owned(),
-                    ToString::to_string,
-                )
+                jwt::claim(claims, keys).map_or(NO_CLAIM.to_owned(), ToString::to_string)
             });
             (
                 format!("request.auth.claims[{}]", keys.join("][")),
