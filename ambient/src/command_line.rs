@@ -61,7 +61,7 @@ fn options_last(mut command: &Command, words: Vec<OsString>) -> Vec<OsString> {
         {
             options.push(word);
         } else {
-            names.push(word);
+            options.push(word);
             break;
         }
     }
@@ -94,6 +94,10 @@ mod tests {
             (
                 "-A waypoint --context=east list",
                 "waypoint list -A --context east",
+            ),
+            (
+                "migrate linkerd -n shop -f a",
+                "migrate linkerd -f a -n shop",
             ),
             ("--lab check", "check --lab"),
             ("--lab second check", "check --lab=second"),

@@ -6,7 +6,7 @@
 //! Commands and columns follow `istioctl ztunnel-config` and `istioctl waypoint`.
 //! Exit status: 0, 1 if a check fails, 2 for a usage error or a failed query.
 //!
-//! [`command_line`], [`names`] and [`proxy_name`] read what users type. [`gateway_config`] has routes and policies as text,
+//! [`command_line`], [`names`] and [`spelling`] read what users type. [`gateway_config`] has routes and policies as text,
 //! [`traffic`] turns the proxies' counters into figures, and [`web`] is the dashboard's server.
 
 mod client;
@@ -17,7 +17,7 @@ mod json;
 mod kubernetes;
 mod names;
 mod output;
-mod proxy_name;
+mod spelling;
 mod table;
 mod traffic;
 mod web;

@@ -11,6 +11,7 @@ use crate::client::proxies::Proxies;
 use crate::client::response::ConfigDump;
 use crate::client::ztunnels::CONFIG_DUMP;
 use crate::kubernetes::Object;
+use crate::spelling::suggestion;
 use crate::traffic::{Kind, Resource};
 
 #[derive(Default)]
@@ -124,17 +125,6 @@ impl Names {
         };
         self.cluster.as_ref().is_some_and(has_it)
     }
-}
-
-/// The end of an error message, with the most similar name. Empty if none is similar.
-pub(crate) fn suggestion<'n>(name: &str, known: impl IntoIterator<Item = &'n str>) -> String {
-    const MAX_EDITS: usize = 2;
-    let closest = known
-        .into_iter()
-        .map(|other| (strsim::osa_distance(name, other), other))
-        .min();
-    let similar = closest.filter(|(edits, _)| *edits <= MAX_EDITS);
-    similar.map_or_else(String::new, |(_, other)| format!("; did you mean {other}?"))
 }
 
 #[cfg(test)]

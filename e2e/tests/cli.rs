@@ -581,8 +581,8 @@ fn bash_completes_the_commands_of_both_tools() {
         ("ambient", "wayp", "waypoint\n"),
     ] {
         let script = format!(
-            r#"source <("$0" completion bash); COMP_WORDS=({binary} {typed}); COMP_CWORD=1
-            _{binary} {binary} {typed} {binary}; printf '%s\n' "${{COMPREPLY[@]}}""#
+            r#"PATH=${{0%/*}}:$PATH; source <({binary} completion bash); COMP_WORDS=({binary} {typed}); COMP_CWORD=1
+            [[ $(complete -p {binary}) =~ -F.([a-z0-9_]+) ]]; "${{BASH_REMATCH[1]}}" {binary} {typed} {binary}; printf '%s\n' "${{COMPREPLY[@]}}""#
         );
         let mut bash = Command::new("bash");
         let output = bash

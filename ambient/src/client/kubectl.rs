@@ -19,7 +19,7 @@ use crate::client::admin::{Error, MAX_RESPONSE_SIZE, TIMEOUT};
 use crate::client::response::Response;
 use crate::json::parse;
 use crate::kubernetes::{List, Object};
-use crate::names::suggestion;
+use crate::spelling::suggestion;
 
 const MAX_STDERR_SIZE: u64 = 64 * 1024;
 pub(crate) const NAMESPACES: &str = "/api/v1/namespaces";

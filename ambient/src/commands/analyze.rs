@@ -20,8 +20,8 @@ use crate::client::admin::Error;
 use crate::client::kubectl::{Cluster, name};
 use crate::commands::finding;
 use crate::json::extended;
-use crate::names::suggestion;
 use crate::output::{CommandResult, Output};
+use crate::spelling::suggestion;
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {

@@ -144,6 +144,6 @@ pub(crate) fn evaluate(question: &Question, proxies: &Proxies) -> Result<Explana
                 .push(format!("misconfigurations were not checked: {error}")),
         }
     }
-    findings::mark_blocked_tunnels(&mut explanation);
+    findings::mark_unchecked(&mut explanation);
     Ok(explanation)
 }

@@ -8,8 +8,8 @@ use serde_json::json;
 use crate::client::admin::{AdminRequest, Error};
 use crate::client::concurrently;
 use crate::client::proxies::{Discovery, Proxies};
+use crate::commands::proxy_name::ProxyArgs;
 use crate::output::{CommandResult, Output, report_errors};
-use crate::proxy_name::ProxyArgs;
 use crate::table;
 
 const LEVELS: [&str; 6] = ["off", "error", "warn", "info", "debug", "trace"];

@@ -12,11 +12,12 @@ use serde_json::{Value, json};
 use crate::client::admin::{AdminRequest, Error};
 use crate::client::proxies::{Proxies, ProxyKind};
 use crate::client::ztunnels::CONFIG_DUMP;
+use crate::commands::proxy_name;
 use crate::commands::{QueryArgs, Scope};
 use crate::gateway_config::{GatewayConfig, L7Config, policies, routes};
 use crate::json::{Verbatim, extended};
 use crate::output::{CommandResult, Output};
-use crate::{proxy_name, table};
+use crate::table;
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
@@ -31,12 +32,20 @@ pub(crate) struct Arguments {
 /// The keys of a pod's config dump that say what it has applied.
 #[derive(Default, Serialize, Deserialize)]
 #[serde(default)]
-pub(crate) struct Applied {
+struct Applied {
     /// The protocol of each service's ports.
     served: BTreeMap<String, BTreeMap<String, String>>,
     gateway: Option<Verbatim<Listeners>>,
     plugins: Value,
     problems: Vec<String>,
+}
+
+impl crate::client::response::Response for Applied {
+    const PROGRAM: &str = "the proxy";
+
+    fn from_json(json: &Value) -> Result<Self, crate::json::FieldError> {
+        crate::json::parse(json)
+    }
 }
 
 #[derive(Default, Deserialize)]

@@ -16,8 +16,8 @@ use crate::client::admin::{AdminRequest, Error};
 use crate::client::proxies::{Discovery, Proxies};
 use crate::client::ztunnels::ISTIOD_ADMIN_PORT;
 use crate::commands::QueryArgs;
+use crate::commands::proxy_name::ProxyArgs;
 use crate::output::{CommandResult, Output, report_errors};
-use crate::proxy_name::ProxyArgs;
 use crate::table;
 
 #[derive(Debug, Args)]

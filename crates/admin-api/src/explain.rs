@@ -6,7 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
-use crate::ztunnel::Hop;
+use crate::hop::{Hop, PolicyVerdict};
 
 /// A hypothetical connection, request or flow, as it arrives at the end of a hop.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
@@ -224,8 +224,8 @@ impl Decision {
     }
 }
 
-impl From<crate::ztunnel::PolicyVerdict> for Decision {
-    fn from(verdict: crate::ztunnel::PolicyVerdict) -> Self {
+impl From<PolicyVerdict> for Decision {
+    fn from(verdict: PolicyVerdict) -> Self {
         Self {
             allowed: verdict.allowed,
             reason: verdict.reason,

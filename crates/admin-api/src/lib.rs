@@ -21,6 +21,7 @@
 
 pub mod dry_run;
 pub mod explain;
+mod hop;
 pub mod ipam;
 pub mod istiod;
 pub mod mesh;

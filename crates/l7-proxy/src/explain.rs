@@ -20,6 +20,8 @@ use crate::proxy::Proxy;
 use crate::simulation::{Simulation, Trace};
 use crate::{connection, request, tcp, udp};
 
+const DOUBLE_TLS: &str = "the client speaks TLS already, so unless a listener terminates it, TLS is applied twice: limit the DestinationRule's tls to the plaintext port with portLevelSettings";
+
 /// How the proxy serves a call.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 enum Mode {
@@ -107,6 +109,9 @@ async fn run_all(
                 call.is_captured =
                     is_captured && matches!(call.hop.transport, Transport::Plain | Transport::Tls);
                 let mut decision = decision.clone();
+                if call.originates_tls && mode == Mode::Connection && payload.protocol == Some(api::Protocol::Https) {
+                    decision.notes.push(DOUBLE_TLS.to_owned());
+                }
                 if call.originates_tls {
                     let server = call.authority();
                     decision.unchecked.push(format!("the TLS handshake with {server} that a DestinationRule or BackendTLSPolicy asks for"));

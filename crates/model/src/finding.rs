@@ -85,7 +85,7 @@ codes! {
     InvalidField: Error, "IST0106 IST0125 IST0166", "A field is invalid, unknown or not supported",
         "Correct or remove the field";
     UnresolvedReference: Error, "IST0101 IST0112 IST0132 IST0145 IST0161 IST0165 IST0174", "What the object names is missing, not permitted, or taken by another",
-        "Correct the name, namespace, port or subset, or create what is missing; a backend takes the Service's port, not its targetPort";
+        "Correct the reference, or create what is missing. A policy must be in its target's namespace; a backend takes the Service's port, not its targetPort";
     NotAccepted: Error, "IST0101 IST0132 IST0145 IST0161 IST0166 IST0171", "The object has another negative status condition",
         "Correct what the message names; the object's status has all its conditions";
     WaypointUnavailable: Error, "", "The label istio.io/use-waypoint names no waypoint that serves this traffic",

@@ -6,7 +6,7 @@
 use std::io::{Read, Write};
 use std::net::{SocketAddr, TcpListener, TcpStream};
 use std::os::fd::OwnedFd;
-use std::process::Command;
+use std::process::{Command, Stdio};
 use std::sync::OnceLock;
 
 use anyhow::{Context as _, Result, ensure};
@@ -135,17 +135,24 @@ pub(crate) fn port_forward(location: &str, port: u16) -> Result<SocketAddr> {
     forward(lab(), location, ([127, 0, 0, 1], port).into())
 }
 
-/// The returned address accepts a single connection.
 fn forward(lab: &Lab, location: &str, target: SocketAddr) -> Result<SocketAddr> {
     const RELAY: &str = r#"exec 3<>"/dev/tcp/$0/$1" || exit; cat <&0 >&3 & cat <&3; kill $!"#;
     let listener = TcpListener::bind("127.0.0.1:0")?;
     let address = listener.local_addr()?;
     let mut relay = lab.command(&["exec", location, "--", "bash", "-c", RELAY]);
     relay.args([target.ip().to_string(), target.port().to_string()]);
-    std::thread::spawn(move || {
-        let socket = OwnedFd::from(listener.accept()?.0);
-        relay.stdin(socket.try_clone()?).stdout(socket);
-        relay.output()
+    std::thread::spawn(move || -> std::io::Result<()> {
+        loop {
+            let socket = OwnedFd::from(listener.accept()?.0);
+            let mut child = relay
+                .stdin(socket.try_clone()?)
+                .stdout(socket)
+                .stderr(Stdio::null())
+                .spawn()?;
+            // The command would keep the socket open.
+            relay.stdin(Stdio::null()).stdout(Stdio::null());
+            std::thread::spawn(move || child.wait());
+        }
     });
     Ok(address)
 }

@@ -265,7 +265,7 @@ fn explain_asks_the_waypoint_on_the_path_and_reports_bad_input() -> Result<()> {
     assert_eq!(denied["allowed"], false);
     assert_eq!(
         denied["result"],
-        "NOT ALLOWED: denied by policy guarded/viewed-admin rule 0"
+        "NOT ALLOWED: denied by policy guarded/viewed-admin rule 0 (status 403)"
     );
     let allowed = explain("source=shop/client&header=x-a:1", 200)?;
     assert_eq!(allowed["allowed"], true);

@@ -279,9 +279,7 @@ fn tap_shows_a_denied_connection_with_its_policy_and_ends_on_ctrl_c() {
 
 #[test]
 fn tap_ends_without_traffic_when_its_pipe_is_closed() {
-    let mut tap = Listening::start("tap ns/missing --only connections");
-    let warning = "the mesh has no namespace missing now";
-    assert!(tap.notes.contains(warning), "{}", tap.notes);
+    let mut tap = Listening::start("tap ns/guarded --path /never-requested");
     drop(tap.child.stdout.take());
     tap.assert_ends();
 }

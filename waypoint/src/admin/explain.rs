@@ -121,7 +121,7 @@ impl Explainer {
                     decision.unchecked.push("the backend, at which the last such request failed: repeat it".to_owned());
                 }
                 Some(BackendFailure::Status(status)) => decision.notes.push(format!(
-                    "the backend itself responded {status} to the last such request: check that the route's backend, and any rewrite of the host or path, are what the application expects"
+                    "the last real request of this kind got {status} from its backend: check that the route's backend, and any rewrite of the host or path, are what the application expects"
                 )),
                 _ => {}
             }

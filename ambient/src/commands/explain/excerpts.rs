@@ -21,7 +21,7 @@ use crate::client::{concurrently, objects};
 use crate::commands::finding::object_name;
 use crate::json::{parse_leniently, text};
 use crate::kubernetes::{Object, Reference};
-use crate::names::suggestion;
+use crate::spelling::suggestion;
 
 const MAX_OBJECTS: usize = 12;
 const MAX_FIELDS: usize = 10;
@@ -338,7 +338,7 @@ fn kept(object: &Value) -> impl Iterator<Item = (&String, &Value)> {
         .filter(move |(key, value)| *key != "group" && !is_empty(value))
 }
 
-/// YAML's flow style, without quotes.
+/// YAML's flow style, with few quotes.
 fn flow(value: &Value) -> String {
     match value {
         Value::Object(_) => {
@@ -369,6 +369,7 @@ fn flow(value: &Value) -> String {
             format!("{{{}}}", Vec::from_iter(kept(value).map(field)).join(", "))
         }
         Value::Array(items) => format!("[{}]", Vec::from_iter(items.iter().map(flow)).join(", ")),
+        Value::String(text) if text.contains([',', ' ']) => format!("{text:?}"),
         other => text(other),
     }
 }

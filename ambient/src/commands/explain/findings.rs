@@ -92,8 +92,25 @@ pub(super) fn related(explanation: &Explanation, problems: &Problems) -> Vec<Fin
     related
 }
 
-/// No proxy knows whether the CNI enforces a NetworkPolicy that would block a tunnel.
-pub(super) fn mark_blocked_tunnels(explanation: &mut Explanation) {
+/// No proxy knows whether the CNI enforces a NetworkPolicy that would block a tunnel, or whether an outside server needs the
+/// TLS of a DestinationRule that nothing applies.
+pub(super) fn mark_unchecked(explanation: &mut Explanation) {
+    let unapplied = explanation.findings.iter().find(|finding| {
+        finding.code == Code::NoWaypoint.name() && finding.object.starts_with("DestinationRule ")
+    });
+    if let Some(finding) = unapplied
+        && let [_, step] = &mut explanation.paths[0].steps[..]
+        && step.hop.as_ref().is_some_and(|hop| {
+            hop.server.as_ref().is_none_or(|server| !server.in_mesh)
+                && hop.client_identity.is_none()
+        })
+    {
+        step.decision.unchecked.push(format!(
+            "whether the server needs {}, which only a waypoint would apply",
+            finding.object
+        ));
+    }
+
     for finding in explanation
         .findings
         .iter()

@@ -55,7 +55,7 @@ impl<'p> Site<'p> {
                     .proxies
                     .insert(0, Arc::new(Proxy::gateway_at(given)?));
             } else if proxies.uses_cluster() && site.found.errors.is_empty() {
-                crate::proxy_name::select(
+                crate::commands::proxy_name::select(
                     &site.found.proxies,
                     Some(given),
                     options.namespace.as_deref(),

@@ -148,7 +148,7 @@ fn gateways_for(
 ) -> Result<Option<Vec<Arc<Proxy>>>, Error> {
     Ok(match (&options.gateway, ends.host.parse()) {
         (Some(name), _) => {
-            let pods = crate::proxy_name::select(
+            let pods = crate::commands::proxy_name::select(
                 &site.found.proxies,
                 Some(name),
                 options.namespace.as_deref(),

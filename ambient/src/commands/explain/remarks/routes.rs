@@ -133,7 +133,7 @@ pub(super) fn on_unused_route(call: &Call<'_>, object: &Document, spec: &Spec) -
             .map_or(pattern == host, |end| host.ends_with(end))
     };
     if call.touched.is_unrouted && !spec.hosts.is_empty() && !spec.hosts.iter().any(matches) {
-        let is_similar = !crate::names::suggestion(host, spec.hosts.iter().map(String::as_str))
+        let is_similar = !crate::spelling::suggestion(host, spec.hosts.iter().map(String::as_str))
             .is_empty()
             || spec
                 .hosts

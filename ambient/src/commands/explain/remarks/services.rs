@@ -43,6 +43,7 @@ struct Subset {
 struct TrafficPolicy {
     port_level_settings: Vec<PortSettings>,
     outlier_detection: Option<IgnoredAny>,
+    proxy_protocol: Option<IgnoredAny>,
 }
 
 #[derive(Default, Deserialize)]
@@ -114,6 +115,9 @@ pub(super) fn on_destination_rule(
         remarks.push(
             "tls.mode DISABLE does not turn off mutual TLS between pods in the mesh".to_owned(),
         );
+    }
+    if spec.traffic_policy.proxy_protocol.is_some() {
+        remarks.push("with proxyProtocol, each connection starts with a PROXY header, which the backend must expect".to_owned());
     }
     if spec.traffic_policy.outlier_detection.is_some() && step.last_failure.is_some() {
         remarks.push(

@@ -251,7 +251,11 @@ fn of_request(attribute: &HttpAttribute, request: &RequestAttrs<'_>) -> (String,
             "the path with its query".into(),
         ),
         HttpAttribute::Header(name, ..) => {
-            let value = if request.headers.contains_key(name) {
+            let value = if request
+                .headers
+                .keys()
+                .any(|key| crate::validate::is_same_name(key, name))
+            {
                 "the header's value"
             } else {
                 "a missing header"

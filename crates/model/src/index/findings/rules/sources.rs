@@ -42,7 +42,16 @@ impl<'s> Sources<'s> {
         let state = self.state;
         let own = state.mesh().trust_domain.as_str();
         if let Some(other) = trust_domain.as_ref().filter(|domain| *domain != own) {
-            let is_misspelt = resembles(other, own)
+            // `cluster.local` stands for the mesh's own.
+            let in_use = self
+                .accounts
+                .entry(namespace)
+                .or_insert_with(|| service_accounts(state, namespace));
+            let names_own_workload = other != "cluster.local"
+                && in_use
+                    .as_ref()
+                    .is_some_and(|all| all.contains(name.as_str()));
+            let is_misspelt = (resembles(other, own) || names_own_workload)
                 && !has_linked_clusters(state)
                 && !state.mesh_config().trust_domain_aliases.contains(other);
             return is_misspelt.then(|| format!("the mesh's trust domain is {own}, not {other}"));

@@ -9,7 +9,7 @@ use clap::Args;
 use crate::client::admin::Error;
 use crate::client::proxies::{Discovery, Proxies, Proxy, ProxyKind};
 use crate::commands::Scope;
-use crate::names::suggestion;
+use crate::spelling::suggestion;
 use crate::traffic::{Kind, Resource};
 
 #[derive(Debug, Args)]
