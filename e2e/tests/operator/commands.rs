@@ -116,6 +116,37 @@ fn explain_says_that_a_headless_service_has_no_target_port() -> Result<()> {
 }
 
 #[test]
+fn explain_has_no_verdict_on_tcp_to_a_udp_port() -> Result<()> {
+    lab().apply(
+        "---
+{apiVersion: v1, kind: Service, metadata: {name: udp, namespace: shop}, spec: {selector: {app: fixed}, ports: [{port: 80, targetPort: 8080, protocol: UDP}]}}",
+    )?;
+    expect(
+        "explain outside/legacy http://udp.shop/",
+        2,
+        &["has the protocol UDP"],
+    )
+    .map(drop)
+}
+
+#[test]
+fn explain_names_the_probe_of_a_pod_that_is_not_ready() -> Result<()> {
+    lab().apply(
+        "---
+{apiVersion: v1, kind: Service, metadata: {name: unready, namespace: shop}, spec: {selector: {app: unready}, ports: [{port: 8080}]}}
+---
+{apiVersion: v1, kind: Pod, metadata: {name: unready, namespace: shop, labels: {app: unready}},
+ spec: {nodeName: node-a, containers: [{name: app, image: culvert/app, readinessProbe: {tcpSocket: {port: 8181}}}]}}",
+    )?;
+    expect(
+        "explain shop/client unready:8080",
+        1,
+        &["its readinessProbe on port 8181"],
+    )
+    .map(drop)
+}
+
+#[test]
 fn explain_needs_the_address_of_an_outside_client_only_if_a_rule_depends_on_it() -> Result<()> {
     lab().apply(NARROW)?;
     expect(

@@ -12,6 +12,8 @@ use serde_json::{Value, json};
 
 /// `cart` has a waypoint, `db` has none, and `stock` is only a route's backend.
 const CORRECT: &str = "
+{apiVersion: v1, kind: Namespace, metadata: {name: elsewhere}}
+---
 {apiVersion: v1, kind: Namespace, metadata: {name: shop, labels: {istio.io/dataplane-mode: ambient}}}
 ---
 apiVersion: gateway.networking.k8s.io/v1

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The fields that decide a call, quoted from the cluster's objects, so that the reader can compare them with the call.
 //!
-//! They do not affect the verdict. What the user may not read is left out.
+//! What the user may not read is left out.
 
 use std::collections::BTreeSet;
 
@@ -127,6 +127,9 @@ pub(super) fn add(explanation: &mut Explanation, ends: &Ends, ztunnels: &Ztunnel
     let others: &[Kind] = match explanation.verdict() {
         Verdict::Allowed => &[Kind::ServiceEntry, Kind::Service, Kind::AuthorizationPolicy],
         _ if touched.is_unrouted => &[Kind::Gateway, Kind::IstioGateway],
+        _ if explanation.result().contains("endpoints is ready") => {
+            &[Kind::ServiceEntry, Kind::Service, Kind::Pod]
+        }
         _ => &[Kind::ServiceEntry, Kind::Service],
     };
     lists.extend(
@@ -156,6 +159,7 @@ pub(super) fn add(explanation: &mut Explanation, ends: &Ends, ztunnels: &Ztunnel
         destination: &explanation.summary.destination,
         payload: &ends.payload,
         root_namespace: &ztunnels.system_namespace,
+        objects: &selected,
     };
     let mut notes = Vec::from_iter(
         selected
@@ -184,6 +188,8 @@ pub(super) fn add(explanation: &mut Explanation, ends: &Ends, ztunnels: &Ztunnel
             }),
     );
 
+    let doubt = call.doubt();
+    selected.retain(|object| object.kind() != "Pod");
     selected.sort_by_key(|object| {
         !touched.objects.contains(&object_name(
             object.kind(),
@@ -219,6 +225,13 @@ pub(super) fn add(explanation: &mut Explanation, ends: &Ends, ztunnels: &Ztunnel
             fields,
         }),
     );
+    for step in explanation
+        .paths
+        .iter_mut()
+        .filter_map(|path| path.steps.last_mut())
+    {
+        step.decision.unchecked.extend(doubt.clone());
+    }
     explanation.excerpts = all;
     explanation.notes.extend(notes);
 }
@@ -257,7 +270,7 @@ impl Selection<'_> {
                 true
             }
             "AuthorizationPolicy" => false,
-            "PeerAuthentication" => true,
+            "PeerAuthentication" | "Pod" => true,
             "Service"
                 if object.text("/spec/clusterIP") == "None"
                     && self.unresolved.is_some_and(|host| {

@@ -23,6 +23,8 @@ pub(super) struct Call<'c> {
     pub(super) destination: &'c str,
     pub(super) payload: &'c Payload,
     pub(super) root_namespace: &'c str,
+    /// Those that concern the call, and the pods of its namespaces if no endpoint is ready.
+    pub(super) objects: &'c [&'c Document],
 }
 
 impl Call<'_> {
@@ -51,6 +53,25 @@ impl Call<'_> {
             .collect()
     }
 
+    /// What the proxies cannot know to be wrong with the call.
+    pub(super) fn doubt(&self) -> Option<String> {
+        self.objects_of("Service").find_map(|service| {
+            let cause = services::other_protocol(self, &spec(service))?;
+            Some(format!(
+                "whether Service {}/{} takes this protocol: {cause}",
+                service.namespace(),
+                service.name()
+            ))
+        })
+    }
+
+    fn objects_of(&self, kind: &str) -> impl Iterator<Item = &Document> {
+        self.objects
+            .iter()
+            .copied()
+            .filter(move |object| object.kind() == kind)
+    }
+
     fn passes(&self, target: &HopTarget) -> bool {
         self.path
             .steps
@@ -67,6 +88,12 @@ impl Call<'_> {
             .find(|(given, _)| given.eq_ignore_ascii_case(name))?;
         Some(value)
     }
+}
+
+fn selects(labels: &std::collections::BTreeMap<String, String>, pod: &Document) -> bool {
+    labels
+        .iter()
+        .all(|(key, value)| pod.value["metadata"]["labels"][key] == **value)
 }
 
 fn spec<T: DeserializeOwned + Default>(object: &Document) -> T {

@@ -79,6 +79,11 @@ fn a_source_that_nothing_can_match_is_reported() {
             "principals: [cluster.local/ns/shop/sa/defualt]",
             Some(Code::UnknownSource),
         ),
+        (
+            "principals: [prod.example/ns/shop/sa/default]",
+            Some(Code::UnknownSource),
+        ),
+        ("principals: [prod.example/ns/bank/sa/teller]", None),
         ("principals: [shop/default]", Some(Code::MalformedValue)),
         (
             "requestPrincipals: ['*']",

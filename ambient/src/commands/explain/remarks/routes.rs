@@ -119,9 +119,14 @@ fn shares(backends: &[Backend], default: u32) -> String {
             .iter()
             .map(|weight| format!("{:.0} %", 100.0 * weight / sum)),
     );
+    let missing = backends
+        .iter()
+        .any(|backend| backend.weight.is_none())
+        .then(|| format!("; a missing weight is {default}"));
     format!(
-        "gives its backends {}; a missing weight is {default}",
-        shares.join(", ")
+        "gives its backends {}{}",
+        shares.join(", "),
+        missing.unwrap_or_default()
     )
 }
 

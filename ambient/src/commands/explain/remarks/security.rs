@@ -198,11 +198,8 @@ pub(in crate::commands::explain) fn on_plaintext(
     for policy in policies {
         let spec: PeerAuthentication = super::spec(policy);
         let labels = &spec.selector.match_labels;
-        let is_selected = labels
-            .iter()
-            .all(|(key, value)| pod.value["metadata"]["labels"][key] == **value);
         let width = match (policy.namespace() == pod.namespace(), labels.is_empty()) {
-            (true, false) if is_selected => 1,
+            (true, false) if super::selects(labels, pod) => 1,
             (true, true) => 2,
             (false, true) if policy.namespace() == root_namespace => 3,
             _ => continue,

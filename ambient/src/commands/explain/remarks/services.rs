@@ -1,6 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Remarks on Services, ServiceEntries and DestinationRules.
 
+use std::collections::BTreeMap;
+
+use admin_api::explain::Protocol;
 use admin_api::ztunnel::HopTarget;
 use kinds::Document;
 use serde::Deserialize;
@@ -14,6 +17,8 @@ use crate::commands::explain::Verdict;
 pub(super) struct Service {
     ports: Vec<Port>,
     publish_not_ready_addresses: bool,
+    selector: BTreeMap<String, String>,
+    workload_selector: Option<IgnoredAny>,
 }
 
 #[derive(Default, Deserialize)]
@@ -21,6 +26,8 @@ pub(super) struct Service {
 struct Port {
     #[serde(alias = "port")]
     number: u16,
+    name: String,
+    protocol: String,
 }
 
 #[derive(Default, Deserialize)]
@@ -35,7 +42,7 @@ pub(super) struct DestinationRule {
 #[serde(rename_all = "camelCase", default)]
 struct Subset {
     name: String,
-    labels: std::collections::BTreeMap<String, String>,
+    labels: BTreeMap<String, String>,
 }
 
 #[derive(Default, Deserialize)]
@@ -78,10 +85,92 @@ pub(super) fn on_service(call: &Call<'_>, object: &Document, spec: &Service) -> 
         && spec.ports.iter().all(|listed| listed.number != port)
     {
         Some(format!("{port} is not in its ports"))
+    } else if spec.workload_selector.is_some() && reason.contains("no workload") {
+        Some(format!(
+            "its workloadSelector selects only in its own namespace, {}",
+            object.namespace()
+        ))
+    } else if let Some(pod) = call.objects_of("Pod").find(|pod| {
+        !spec.selector.is_empty()
+            && pod.namespace() == object.namespace()
+            && super::selects(&spec.selector, pod)
+    }) {
+        Some(format!(
+            "its pod {} is not ready: {}",
+            pod.name(),
+            why_not_ready(pod)
+        ))
     } else {
         let is_static =
             object.text("/spec/resolution") == "STATIC" && reason.contains("no workload");
         is_static.then(|| "resolution STATIC needs endpoints, or a workloadSelector that selects something; to look up the host, use DNS".to_owned())
+    }
+}
+
+fn why_not_ready(pod: &Document) -> String {
+    let list = |path| {
+        pod.value
+            .pointer(path)
+            .and_then(|list| list.as_array())
+            .into_iter()
+            .flatten()
+    };
+    let waiting = list("/status/initContainerStatuses")
+        .chain(list("/status/containerStatuses"))
+        .find_map(|status| status.pointer("/state/waiting/reason")?.as_str());
+    let probed = list("/spec/containers").find_map(|container| {
+        let probe = ["httpGet", "tcpSocket", "grpc"]
+            .into_iter()
+            .find_map(|kind| container["readinessProbe"].get(kind))?;
+        let path = probe["path"]
+            .as_str()
+            .map(|path| format!(" and path {path}"));
+        Some(format!(
+            "its readinessProbe on port {}{} does not pass",
+            probe["port"],
+            path.unwrap_or_default()
+        ))
+    });
+
+    match (waiting, pod.text("/status/phase")) {
+        _ if !pod.text("/metadata/deletionTimestamp").is_empty() => "it is terminating".to_owned(),
+        (Some(reason), _) => format!("a container is in {reason}"),
+        (None, "Running") => {
+            probed.unwrap_or_else(|| "a probe or a readiness gate does not pass".to_owned())
+        }
+        (None, phase) => format!("it is {phase}"),
+    }
+}
+
+/// Without a waypoint, no proxy knows the protocol of a Service's port. Says so if it is not that of the call.
+pub(super) fn other_protocol(call: &Call<'_>, spec: &Service) -> Option<String> {
+    if call.passes(&HopTarget::Waypoint)
+        || call.touched.has_ingress
+        || call.payload.protocol == Some(Protocol::Udp)
+    {
+        return None;
+    }
+    let number = call.destination.rsplit(':').next()?.parse::<u16>().ok()?;
+    let is_udp = |port: &&Port| ["UDP", "SCTP"].contains(&&*port.protocol);
+    let port = spec
+        .ports
+        .iter()
+        .filter(|port| port.number == number)
+        .min_by_key(is_udp)?;
+    match (call.payload.protocol, port.name.split('-').next()?) {
+        _ if is_udp(&port) => Some(format!(
+            "its port {number} has the protocol {}, and the call is TCP",
+            port.protocol
+        )),
+        (Some(Protocol::Https), "http") => Some(format!(
+            "its port {number} is named {}, and the call is HTTPS",
+            port.name
+        )),
+        (Some(Protocol::Http), "https" | "tls") => Some(format!(
+            "its port {number} is named {}, and the call is plain HTTP",
+            port.name
+        )),
+        _ => None,
     }
 }
 
@@ -107,6 +196,38 @@ pub(super) fn on_destination_rule(
     if !spec.export_to.is_empty() && !spec.export_to.iter().any(exports) {
         return vec![format!(
             "its exportTo lacks {namespace}, so it does not apply at {proxy}"
+        )];
+    }
+
+    let age = |rule: &Document| {
+        (
+            rule.text("/metadata/creationTimestamp").to_owned(),
+            rule.name().to_owned(),
+        )
+    };
+    let host = |rule: &Document| rule.text("/spec/host").split('.').next().map(str::to_owned);
+    for older in call.objects_of("DestinationRule").filter(|other| {
+        other.namespace() == object.namespace()
+            && host(other) == host(object)
+            && age(other) < age(object)
+    }) {
+        let has_subset = |spec: &DestinationRule| {
+            spec.subsets
+                .iter()
+                .any(|subset| decision.subset.as_ref() == Some(&subset.name))
+        };
+        let has_policy = |rule: &Document| rule.value["spec"]["trafficPolicy"].is_object();
+        let part = match (
+            has_subset(spec) && has_subset(&super::spec(older)),
+            has_policy(object) && has_policy(older),
+        ) {
+            (true, _) => "subset of this name",
+            (false, true) => "trafficPolicy",
+            (false, false) => continue,
+        };
+        return vec![format!(
+            "its {part} is ignored, because the older DestinationRule {} has one for the same host",
+            older.name()
         )];
     }
 

@@ -37,6 +37,11 @@ fn remarks_on(kind: &str, spec: &Value) -> Vec<String> {
             ..Payload::default()
         },
         root_namespace: "root",
+        objects: &[&object(
+            "DestinationRule",
+            "0",
+            &json!({"trafficPolicy": {}}),
+        )],
     };
     call.remarks(&object(kind, "a", spec))
 }
@@ -47,6 +52,12 @@ fn a_remark_is_made_only_if_the_field_has_that_effect() {
     let header =
         |name, prefix| json!({"jwtRules": [{"fromHeaders": [{"name": name, "prefix": prefix}]}]});
     for (kind, plain, odd, expected) in [
+        (
+            "DestinationRule",
+            json!({}),
+            json!({"trafficPolicy": {}}),
+            "is ignored",
+        ),
         (
             "AuthorizationPolicy",
             policy("Service"),
