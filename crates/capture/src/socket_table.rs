@@ -4,11 +4,17 @@
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-/// From linux/tcp_states.h.
+/// From linux/tcp_states.h. An unconnected UDP socket is in the state CLOSE.
+const CLOSE: &str = "07";
 const LISTEN: &str = "0A";
 
 pub fn tcp_listeners() -> io::Result<Vec<SocketAddr>> {
     Ok(local_addresses(&read("tcp")?, Some(LISTEN)))
+}
+
+/// A connected socket is left out: it receives only from its peer.
+pub fn udp_listeners() -> io::Result<Vec<SocketAddr>> {
+    Ok(local_addresses(&read("udp")?, Some(CLOSE)))
 }
 
 /// The local address of each UDP socket.

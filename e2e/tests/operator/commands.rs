@@ -147,6 +147,21 @@ fn explain_names_the_probe_of_a_pod_that_is_not_ready() -> Result<()> {
 }
 
 #[test]
+fn explain_has_no_verdict_on_a_name_that_ztunnel_looks_up() -> Result<()> {
+    lab().apply(
+        "---
+{apiVersion: networking.istio.io/v1, kind: ServiceEntry, metadata: {name: alias, namespace: shop},
+ spec: {hosts: [alias.example], resolution: DNS, endpoints: [{address: vault.shop.svc.cluster.local}], ports: [{name: http, number: 80, protocol: HTTP}]}}",
+    )?;
+    expect(
+        "explain shop/stranger http://alias.example/",
+        2,
+        &["NOT CHECKED: the DNS lookup"],
+    )
+    .map(drop)
+}
+
+#[test]
 fn explain_needs_the_address_of_an_outside_client_only_if_a_rule_depends_on_it() -> Result<()> {
     lab().apply(NARROW)?;
     expect(

@@ -6,11 +6,11 @@ use std::io;
 use std::net::SocketAddr;
 
 use capture::contract::{DNS_PORT, INBOUND_HBONE_PORT, UDP_PORTS};
-use capture::socket_table::{tcp_listeners, udp_sockets};
+use capture::socket_table::{tcp_listeners, udp_listeners, udp_sockets};
 
 /// Whether the DNS port has both a UDP and a TCP listener.
 pub(crate) fn has_dns() -> io::Result<bool> {
-    Ok(has_port(&udp_sockets()?, DNS_PORT) && has_port(&tcp_listeners()?, DNS_PORT))
+    Ok(has_port(&udp_listeners()?, DNS_PORT) && has_port(&tcp_listeners()?, DNS_PORT))
 }
 
 pub(crate) fn has_hbone() -> io::Result<bool> {
@@ -24,7 +24,7 @@ pub(crate) fn has_abstract_socket(name: &str) -> io::Result<bool> {
 
 /// Whether all ports for captured UDP have a socket.
 pub(crate) fn has_udp() -> io::Result<bool> {
-    let sockets = udp_sockets()?;
+    let sockets = udp_listeners()?;
     let mut ports = UDP_PORTS;
     Ok(ports.all(|port| has_port(&sockets, port)))
 }

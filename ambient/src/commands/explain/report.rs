@@ -71,6 +71,9 @@ impl Lines {
         );
 
         let encryption = match (&hop.transport, &hop.cipher) {
+            (Transport::Plain, _) if hop.address.parse::<std::net::SocketAddr>().is_err() => {
+                "none by the mesh, unless the name leads into it".to_owned()
+            }
             (Transport::Plain, _) => "none by the mesh".to_owned(),
             (Transport::SameNode, _) => "none: the bytes stay inside one ztunnel".to_owned(),
             (Transport::Tls, _) => "TLS".to_owned(),
@@ -120,7 +123,7 @@ impl Explanation {
         let notes = summary
             .notes
             .iter()
-            .filter(|note| note.ends_with("in dry run") || note.starts_with("the DNS lookup"));
+            .filter(|note| note.ends_with("in dry run"));
         Self {
             notes: notes.cloned().collect(),
             summary,

@@ -165,6 +165,13 @@ impl<'w> Walk<'w> {
     fn arrive(&mut self, site: &Site<'_>, mut call: Call) -> Vec<Path> {
         let pod = call.hop.server.clone().unwrap_or_default();
         let report = match &call.hop.to {
+            // ztunnel looks the name up when it connects, and the address may be in the mesh.
+            HopTarget::Endpoint | HopTarget::Outside if call.address().is_none() => {
+                Ok(single(Decision::unknown(format_args!(
+                    "the DNS lookup for the ServiceEntry's endpoint {}, and where it leads: explain a call to its address",
+                    call.hop.address
+                ))))
+            }
             HopTarget::Endpoint => at_endpoint(site, &pod, &mut call),
             HopTarget::Outside => at_outside_address(site, &mut call),
             HopTarget::Gateway => site.at_east_west_gateway(&call),
@@ -244,7 +251,7 @@ fn describe_request(Call { payload, .. }: &Call, decision: &mut Decision) {
     {
         let (before, after) = (values(payload, name), values(&next.payload, name));
         if after != before && !after.is_empty() {
-            let change = if after.concat().starts_with(&before.concat()) {
+            let change = if after.join(",").starts_with(&(before.join(",") + ",")) {
                 "keeps the client's value and adds one, as `add` does and `set` does not"
             } else {
                 "replaces the client's value"

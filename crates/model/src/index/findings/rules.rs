@@ -47,6 +47,9 @@ pub(super) fn check(state: &State, findings: &mut Findings) {
                 .map(|problem| Code::NoMatchingWorkload.of(problem)),
         );
         found.extend(outside_mesh(state, name, policy));
+        found.extend(
+            valid_keys(&policy.targets).filter_map(|target| mistaken_target(state, target)),
+        );
         found.extend(checker.values(name, policy));
         if !found.is_empty() {
             findings
@@ -78,6 +81,31 @@ pub(super) fn check(state: &State, findings: &mut Findings) {
                 .push(Code::PortNeverMatches.at("spec.portLevelMtls", reason));
         }
     }
+}
+
+fn mistaken_target(state: &State, target: &TargetKey) -> Option<Finding> {
+    let TargetKey::Service(name) = target else {
+        return None;
+    };
+    let (code, reason) = match state.workloads.services.get(name) {
+        Some(service) if service.is_headless => (
+            Code::Unprotected,
+            format!(
+                "the Service {name} is headless, so its clients connect to pods and skip this policy: select the pods, or give it a cluster IP"
+            ),
+        ),
+        Some(_) => return None,
+        None => {
+            state.workloads.entries.objects().get(name)?;
+            (
+                Code::UnresolvedReference,
+                format!(
+                    "{name} is a ServiceEntry: write kind ServiceEntry and group networking.istio.io"
+                ),
+            )
+        }
+    };
+    Some(code.at("spec.targetRefs", reason))
 }
 
 struct Checker<'s> {
