@@ -124,6 +124,11 @@ pub(crate) fn evaluate(question: &Question, proxies: &Proxies) -> Result<Explana
     let mut explanation = start::explain(&site, &ends, options)?;
 
     let ztunnels = &proxies.ztunnels;
+    membership::mark_uncaptured(
+        &mut explanation,
+        &ends,
+        ztunnels.uses_cluster().then_some(&ztunnels.cluster),
+    );
     if ztunnels.uses_cluster() {
         excerpts::add(&mut explanation, &ends, ztunnels);
         explanation

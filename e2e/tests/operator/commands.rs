@@ -154,6 +154,11 @@ fn explain_has_no_verdict_on_a_name_that_ztunnel_looks_up() -> Result<()> {
  spec: {hosts: [alias.example], resolution: DNS, endpoints: [{address: vault.shop.svc.cluster.local}], ports: [{name: http, number: 80, protocol: HTTP}]}}",
     )?;
     expect(
+        "explain outside/legacy http://alias.example/",
+        2,
+        &["the client is not in the mesh"],
+    )?;
+    expect(
         "explain shop/stranger http://alias.example/",
         2,
         &["NOT CHECKED: the DNS lookup"],

@@ -387,8 +387,26 @@ fn flow(value: &Value) -> String {
     }
 }
 
-/// The end of the error for a host that the client cannot resolve, if a ServiceEntry has that host or a similar one.
+/// The end of the error for a host that the client cannot resolve, if it is an ExternalName Service, or a ServiceEntry has it or a similar one.
 pub(super) fn entry_for(host: &str, ztunnels: &Ztunnels) -> Option<String> {
+    let services = objects::of_kind(&ztunnels.cluster, Kind::Service, None).unwrap_or_default();
+    let is_alias = |service: &&Document| {
+        service.text("/spec/type") == "ExternalName"
+            && format!("{host}.{0}.", service.namespace()).starts_with(&format!(
+                "{}.{}.",
+                service.name(),
+                service.namespace()
+            ))
+    };
+    if let Some(alias) = services.iter().find(is_alias) {
+        return Some(format!(
+            "; Service {}/{} is only a DNS alias: explain a call to {}",
+            alias.namespace(),
+            alias.name(),
+            alias.text("/spec/externalName")
+        ));
+    }
+
     let entries = objects::of_kind(&ztunnels.cluster, Kind::ServiceEntry, None).ok()?;
     let is_similar = |entry: &&Document| {
         !suggestion(
@@ -401,7 +419,13 @@ pub(super) fn entry_for(host: &str, ztunnels: &Ztunnels) -> Option<String> {
         )
         .is_empty()
     };
-    let entry = entries.iter().find(is_similar)?;
+    let entry = entries.iter().filter(is_similar).max_by_key(|entry| {
+        parse_leniently::<Object<Targets>>(&entry.value)
+            .spec
+            .hosts
+            .iter()
+            .any(|listed| listed == host)
+    })?;
     let Excerpt { object, fields } = excerpt(entry);
     let Object::<Targets> { spec, .. } = parse_leniently(&entry.value);
     let cause = match entry.text("/spec/resolution") {

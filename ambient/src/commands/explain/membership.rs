@@ -1,13 +1,22 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Says why a pod on the path is not in the mesh.
+//! Says why a pod on the path is not in the mesh, and withdraws a verdict on traffic that is not captured.
 
+use std::net::IpAddr;
+
+use admin_api::explain::Decision;
+use admin_api::ztunnel::HopTarget;
 use kinds::{Document, Kind, ObjectKey};
 use serde_json::Value;
 
 use super::Explanation;
+use super::ends::Ends;
+use super::path::{Path, Step};
 use crate::client::kubectl::Cluster;
 use crate::client::objects;
 use crate::commands::waypoint::gateway::DATAPLANE_MODE;
+
+const DNS_CAPTURE: &str = "ambient.istio.io/dns-capture";
+const BYPASS_INBOUND: &str = "ambient.istio.io/bypass-inbound-capture";
 
 /// What the user may not read is left out.
 pub(super) fn notes(explanation: &Explanation, cluster: &Cluster) -> Vec<String> {
@@ -17,7 +26,7 @@ pub(super) fn notes(explanation: &Explanation, cluster: &Cluster) -> Vec<String>
         .filter(|step| step.cluster.is_none())
         .flat_map(|step| &step.hop);
     let endpoints = hops
-        .filter(|hop| hop.to == admin_api::ztunnel::HopTarget::Endpoint)
+        .filter(|hop| hop.to == HopTarget::Endpoint)
         .flat_map(|hop| &hop.server);
 
     let outside = [&explanation.summary.source]
@@ -36,6 +45,67 @@ pub(super) fn notes(explanation: &Explanation, cluster: &Cluster) -> Vec<String>
         ))
     });
     notes.collect()
+}
+
+/// No ztunnel knows the annotations that turn a part of a pod's capture off.
+pub(super) fn mark_uncaptured(
+    explanation: &mut Explanation,
+    ends: &Ends,
+    cluster: Option<&Cluster>,
+) {
+    let has = |pod: &str, annotation: &str, values: [&str; 3]| {
+        let pod = cluster.and_then(|cluster| find_pod(cluster, pod));
+        pod.is_some_and(|pod| {
+            pod.value["metadata"]["annotations"][annotation]
+                .as_str()
+                .is_some_and(|value| values.contains(&&*value.to_lowercase()))
+        })
+    };
+
+    let client = &explanation.summary.source;
+    if explanation
+        .summary
+        .service
+        .as_ref()
+        .is_some_and(|service| !service.contains(".svc."))
+    {
+        let cause = if client.in_mesh {
+            let is_name = ends.host.parse::<IpAddr>().is_err();
+            (is_name && has(&client.workload, DNS_CAPTURE, ["false", "f", "0"]))
+                .then(|| format!("has the annotation {DNS_CAPTURE}=false"))
+        } else {
+            Some("is not in the mesh".to_owned())
+        };
+        if let Some(cause) = cause {
+            let decision = Decision::unknown(format_args!(
+                "where {} leads: the client {cause}, so the ServiceEntry and its policies do not apply to that host",
+                ends.host
+            ));
+            explanation.paths = vec![Path::default().after(Step {
+                decision,
+                ..Step::default()
+            })];
+        }
+    }
+
+    for step in explanation
+        .paths
+        .iter_mut()
+        .flat_map(|path| &mut path.steps)
+    {
+        let is_plaintext = step
+            .hop
+            .as_ref()
+            .is_some_and(|hop| hop.to == HopTarget::Endpoint && hop.client_identity.is_none());
+        if is_plaintext
+            && !step.decision.allowed
+            && has(step.place(), BYPASS_INBOUND, ["true", "t", "1"])
+        {
+            step.decision = Decision::unknown(format_args!(
+                "the pod has the annotation {BYPASS_INBOUND}, so plaintext skips ztunnel and its policies"
+            ));
+        }
+    }
 }
 
 /// Reads NAMESPACE/POD.

@@ -167,3 +167,16 @@ fn a_policy_that_targets_a_headless_service_is_reported() {
         [Code::Unprotected]
     );
 }
+
+#[test]
+fn a_policy_that_targets_an_entry_without_an_address_is_reported() {
+    for (resolution, expected) in [("NONE", true), ("DNS", false)] {
+        let entry = format!("{{apiVersion: networking.istio.io/v1, kind: ServiceEntry, metadata: {{name: a}},
+ spec: {{hosts: [a.example], resolution: {resolution}, ports: [{{name: http, number: 80, protocol: HTTP}}]}}}}");
+        let found = codes(
+            &entry,
+            "targetRefs: [{group: networking.istio.io, kind: ServiceEntry, name: a}]",
+        );
+        assert_eq!(found.contains(&Code::Unprotected), expected, "{resolution}");
+    }
+}

@@ -84,6 +84,19 @@ pub(super) fn check(state: &State, findings: &mut Findings) {
 }
 
 fn mistaken_target(state: &State, target: &TargetKey) -> Option<Finding> {
+    if let TargetKey::ServiceEntry(name) = target {
+        let entry = state
+            .workloads
+            .entries
+            .objects()
+            .get(name)
+            .filter(|entry| entry.vips.is_empty())?;
+        let host = entry.hosts.iter().find(|host| !entry.needs_vip(host))?;
+        let reason = format!(
+            "{host} of the ServiceEntry {name} has no address, so its clients skip this policy: list addresses, or use resolution DNS or DYNAMIC_DNS"
+        );
+        return Some(Code::Unprotected.at("spec.targetRefs", reason));
+    }
     let TargetKey::Service(name) = target else {
         return None;
     };
