@@ -167,6 +167,17 @@ fn explain_has_no_verdict_on_a_name_that_ztunnel_looks_up() -> Result<()> {
 }
 
 #[test]
+fn explain_does_not_take_the_name_of_a_service_entry_for_a_host() -> Result<()> {
+    lab().apply(
+        "---
+{apiVersion: networking.istio.io/v1, kind: ServiceEntry, metadata: {name: entry, namespace: shop},
+ spec: {hosts: [named.example], resolution: STATIC, endpoints: [{address: 10.77.0.100}], ports: [{name: http, number: 80, protocol: HTTP}]}}",
+    )?;
+    expect("explain shop/client http://named.example/", 0, &[])?;
+    expect("explain shop/client http://entry/", 2, &["no such service"]).map(drop)
+}
+
+#[test]
 fn explain_needs_the_address_of_an_outside_client_only_if_a_rule_depends_on_it() -> Result<()> {
     lab().apply(NARROW)?;
     expect(

@@ -78,7 +78,7 @@ pub(super) fn mark_uncaptured(
         };
         if let Some(cause) = cause {
             let decision = Decision::unknown(format_args!(
-                "where {} leads: the client {cause}, so the ServiceEntry and its policies do not apply to that host",
+                "the client {cause}, so a call to {} may skip the ServiceEntry and its policies",
                 ends.host
             ));
             explanation.paths = vec![Path::default().after(Step {

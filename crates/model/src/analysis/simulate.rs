@@ -76,6 +76,14 @@ pub(super) fn deploy(manifest: &Document) -> Vec<SimulatedObject<'_>> {
         ("gateway.networking.k8s.io", "Gateway")
             if manifest.text("/spec/gatewayClassName") == wellknown::GATEWAY_CLASS =>
         {
+            if object.pointer("/status/addresses/0").is_none() {
+                let host = format!(
+                    "{}-istio.{}.svc.cluster.local",
+                    manifest.name(),
+                    manifest.namespace()
+                );
+                object["status"] = json!({"addresses": [{"type": "Hostname", "value": host}]});
+            }
             ingress_template(manifest).map(|template| deployed(pod(manifest, template), None))
         }
         _ => None,

@@ -180,3 +180,25 @@ fn a_policy_that_targets_an_entry_without_an_address_is_reported() {
         assert_eq!(found.contains(&Code::Unprotected), expected, "{resolution}");
     }
 }
+
+#[test]
+fn an_http_rule_for_a_service_without_an_http_port_is_reported() {
+    for (name, expected) in [("tcp", vec![Code::PortNeverMatches]), ("http", vec![])] {
+        let service = format!(
+            "{{apiVersion: v1, kind: Service, metadata: {{name: db}}, spec: {{selector: {{app: api}}, ports: [{{name: {name}, port: 8000}}]}}}}"
+        );
+        let policy = "targetRefs: [{group: '', kind: Service, name: db}], rules: [{to: [{operation: {methods: [GET]}}]}]";
+        assert_eq!(codes(&service, policy), expected);
+    }
+}
+
+#[test]
+fn a_policy_may_target_an_ingress_gateway_that_is_not_deployed_yet() {
+    assert_eq!(
+        codes(
+            HTTP_ROUTE,
+            "targetRefs: [{group: gateway.networking.k8s.io, kind: Gateway, name: edge}]"
+        ),
+        []
+    );
+}

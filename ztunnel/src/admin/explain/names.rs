@@ -147,6 +147,8 @@ fn service(ctx: ExplainContext<'_>, text: &str, source: &Workload) -> Option<Arc
     let short = text.strip_suffix(".svc").unwrap_or(&text);
     let (name, namespace) = short.split_once('.').unwrap_or((short, &source.namespace));
     let mut all = ctx.store.services().map(|(service, _)| service);
-    all.find(|service| *service.name == *name && *service.namespace == *namespace)
+    // By its host, because a ServiceEntry may have the name of a Service.
+    let prefix = format!("{name}.{namespace}.svc.");
+    all.find(|service| service.hostname.starts_with(&prefix) && *service.namespace == *namespace)
         .cloned()
 }

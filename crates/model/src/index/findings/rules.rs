@@ -3,6 +3,7 @@
 //! ALLOW rule it locks its caller out.
 
 mod sources;
+mod targets;
 
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
@@ -48,7 +49,7 @@ pub(super) fn check(state: &State, findings: &mut Findings) {
         );
         found.extend(outside_mesh(state, name, policy));
         found.extend(
-            valid_keys(&policy.targets).filter_map(|target| mistaken_target(state, target)),
+            valid_keys(&policy.targets).filter_map(|target| targets::check(state, policy, target)),
         );
         found.extend(checker.values(name, policy));
         if !found.is_empty() {
@@ -81,44 +82,6 @@ pub(super) fn check(state: &State, findings: &mut Findings) {
                 .push(Code::PortNeverMatches.at("spec.portLevelMtls", reason));
         }
     }
-}
-
-fn mistaken_target(state: &State, target: &TargetKey) -> Option<Finding> {
-    if let TargetKey::ServiceEntry(name) = target {
-        let entry = state
-            .workloads
-            .entries
-            .objects()
-            .get(name)
-            .filter(|entry| entry.vips.is_empty())?;
-        let host = entry.hosts.iter().find(|host| !entry.needs_vip(host))?;
-        let reason = format!(
-            "{host} of the ServiceEntry {name} has no address, so its clients skip this policy: list addresses, or use resolution DNS or DYNAMIC_DNS"
-        );
-        return Some(Code::Unprotected.at("spec.targetRefs", reason));
-    }
-    let TargetKey::Service(name) = target else {
-        return None;
-    };
-    let (code, reason) = match state.workloads.services.get(name) {
-        Some(service) if service.is_headless => (
-            Code::Unprotected,
-            format!(
-                "the Service {name} is headless, so its clients connect to pods and skip this policy: select the pods, or give it a cluster IP"
-            ),
-        ),
-        Some(_) => return None,
-        None => {
-            state.workloads.entries.objects().get(name)?;
-            (
-                Code::UnresolvedReference,
-                format!(
-                    "{name} is a ServiceEntry: write kind ServiceEntry and group networking.istio.io"
-                ),
-            )
-        }
-    };
-    Some(code.at("spec.targetRefs", reason))
 }
 
 struct Checker<'s> {

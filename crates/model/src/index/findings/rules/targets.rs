@@ -1,0 +1,100 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Services and ServiceEntries whose traffic a policy that targets them cannot judge.
+
+use proto::waypoint::{Attribute, PolicyAction, Protocol};
+
+use super::Policy;
+use crate::finding::{Code, Finding};
+use crate::index::state::State;
+use crate::input::istio::target_refs::TargetKey;
+use crate::input::kubernetes::service::ServicePort;
+use crate::object::NamespacedName;
+
+const FIELD: &str = "spec.targetRefs";
+
+pub(super) fn check(state: &State, policy: &Policy, target: &TargetKey) -> Option<Finding> {
+    match target {
+        TargetKey::Service(name) => of_service(state, policy, name),
+        TargetKey::ServiceEntry(name) => of_entry(state, policy, name),
+        _ => None,
+    }
+}
+
+fn of_service(state: &State, policy: &Policy, name: &NamespacedName) -> Option<Finding> {
+    let Some(service) = state.workloads.services.get(name) else {
+        state.workloads.entries.objects().get(name)?;
+        let reason = format!(
+            "{name} is a ServiceEntry: write kind ServiceEntry and group networking.istio.io"
+        );
+        return Some(Code::UnresolvedReference.at(FIELD, reason));
+    };
+    if service.is_headless {
+        let reason = format!(
+            "the Service {name} is headless, so its clients connect to pods and skip this policy: select the pods, or give it a cluster IP"
+        );
+        return Some(Code::Unprotected.at(FIELD, reason));
+    }
+    without_http(policy, name, &service.ports)
+}
+
+fn of_entry(state: &State, policy: &Policy, name: &NamespacedName) -> Option<Finding> {
+    let entry = state.workloads.entries.objects().get(name)?;
+    if entry.vips.is_empty()
+        && let Some(host) = entry.hosts.iter().find(|host| !entry.needs_vip(host))
+    {
+        let reason = format!(
+            "{host} of the ServiceEntry {name} has no address, so its clients skip this policy: list addresses, or use resolution DNS or DYNAMIC_DNS"
+        );
+        return Some(Code::Unprotected.at(FIELD, reason));
+    }
+
+    let routes = &state.ingress.routes;
+    let gateways = entry
+        .hosts
+        .iter()
+        .flat_map(|host| routes.routes_to(host))
+        .flat_map(|id| routes.gateways_of(id));
+    let restricts = policy
+        .for_waypoints
+        .as_ref()
+        .is_some_and(|policy| !policy.dry_run && policy.action() != PolicyAction::Audit);
+    let choice = entry
+        .ingress
+        .or(state.workloads.namespaces.get(&name.namespace).ingress);
+    if restricts
+        && choice.is_none()
+        && let Some(gateway) = gateways.min()
+    {
+        let reason = format!(
+            "does not apply to outside clients: the ingress gateway {gateway} routes to {name} without its waypoint"
+        );
+        return Some(Code::WaypointSkipped.at(FIELD, reason));
+    }
+    without_http(policy, name, &entry.ports)
+}
+
+fn without_http(policy: &Policy, name: &NamespacedName, ports: &[ServicePort]) -> Option<Finding> {
+    let clauses = policy
+        .for_waypoints
+        .as_ref()?
+        .rules
+        .iter()
+        .flat_map(|rule| &rule.clauses);
+    let mut conditions = clauses
+        .flat_map(|clause| &clause.matches)
+        .flat_map(|one| &one.conditions);
+    let is_opaque =
+        |port: &ServicePort| matches!(port.waypoint_protocol, Some(Protocol::Tcp | Protocol::Tls));
+    let is_reported = !ports.is_empty()
+        && ports.iter().all(is_opaque)
+        && conditions.any(|one| {
+            matches!(
+                one.attribute(),
+                Attribute::Host | Attribute::Method | Attribute::Path | Attribute::RequestHeader
+            )
+        });
+    is_reported.then(|| {
+        let reason = format!("all ports of {name} are declared TCP or TLS, so HTTP conditions never match in an ALLOW rule, and always in a DENY rule");
+        Code::PortNeverMatches.at(FIELD, reason)
+    })
+}
