@@ -103,7 +103,10 @@ impl ServiceHistory {
             destination_port: port,
             ..
         } = *access;
-        let key = (identity, source_ip, remote_ip, port, line, sni);
+        // The two addresses differ only behind a trusted proxy, and only a connection has a server name in place of a path.
+        let forwarded_for = remote_ip.filter(|ip| *ip != source_ip);
+        let [method, host, path] = line.unwrap_or(["", sni.flatten().unwrap_or_default(), ""]);
+        let key = (identity, source_ip, forwarded_for, port, method, host, path);
         recent.record(
             current_minute(),
             key,

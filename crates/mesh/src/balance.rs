@@ -294,9 +294,13 @@ pub fn candidates<'s>(
     if reachable.peek().is_none() {
         return Err(NoEndpoint::NoneReachable);
     }
-    let candidates: Vec<_> = reachable
-        .filter_map(|workload| Some((workload, target_port(service, workload, port, rule)?)))
-        .collect();
+    let defined = service.ports.target(port);
+    let mut candidates = Vec::with_capacity(endpoints.len());
+    for workload in reachable {
+        if let Some(target) = endpoint_port(service, workload, port, defined, rule) {
+            candidates.push((workload, target));
+        }
+    }
     if candidates.is_empty() {
         return Err(NoEndpoint::Port(port));
     }
@@ -317,7 +321,17 @@ pub fn target_port(
     port: u16,
     rule: PortRule,
 ) -> Option<u16> {
-    let defined = service.ports.target(port);
+    endpoint_port(service, workload, port, service.ports.target(port), rule)
+}
+
+/// `defined` is the service's own target for `port`, which is the same for all endpoints.
+fn endpoint_port(
+    service: &Service,
+    workload: &Workload,
+    port: u16,
+    defined: Option<u16>,
+    rule: PortRule,
+) -> Option<u16> {
     let tunnel = workload.application_tunnel;
     let may_be_undefined = rule == PortRule::DefinedOrTunnelled && tunnel.is_some();
     if defined.is_none() && !may_be_undefined {

@@ -36,7 +36,7 @@ pub(crate) const UDP: &str = "UDP";
 pub(crate) const CONNECT_UDP: &str = "CONNECTUDP";
 
 /// The attributes of an inbound connection that authorization policies match on.
-#[derive(Debug, Clone, PartialEq, Eq, Hash)]
+#[derive(Debug, Clone, PartialEq, Eq)]
 pub struct InboundAttributes {
     pub source_ip: IpAddr,
     pub identity: Option<SpiffeId>,
@@ -47,6 +47,16 @@ pub struct InboundAttributes {
     /// Whether it is relayed to the pod's waypoint, which enforces the routes of its Linkerd Server.
     pub is_sent_to_waypoint: bool,
     pub destination: SocketAddr,
+}
+
+/// Leaves out the fields that have only one or two values for a pod.
+impl std::hash::Hash for InboundAttributes {
+    fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
+        self.source_ip.hash(state);
+        self.identity.hash(state);
+        self.claimed_caller.hash(state);
+        self.destination.port().hash(state);
+    }
 }
 
 impl InboundAttributes {

@@ -83,11 +83,8 @@ impl NonceSequence {
     /// Returns the next per-record nonce (RFC 8446 §5.3).
     fn next_nonce(&mut self) -> Nonce {
         let mut nonce: [u8; NONCE_LEN] = self.iv;
-        for (byte, count) in nonce[IV_LEN - 8..]
-            .iter_mut()
-            .zip(self.sequence.to_be_bytes())
-        {
-            *byte ^= count;
+        if let Some(end) = nonce.last_chunk_mut() {
+            *end = (u64::from_be_bytes(*end) ^ self.sequence).to_be_bytes();
         }
         self.sequence += 1;
         Nonce::assume_unique_for_key(nonce)
