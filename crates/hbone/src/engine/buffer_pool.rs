@@ -5,12 +5,15 @@
 
 use std::cell::RefCell;
 
+use bytes::Bytes;
+use tokio::sync::{Semaphore, SemaphorePermit};
+
 /// Each class's buffer size and maximum number of spares per thread.
 const SIZE_CLASSES: [(usize, usize); 4] = [
     (4 * 1024, 32),
     (32 * 1024, 16),
     (128 * 1024, 4),
-    (640 * 1024, 2),
+    (640 * 1024, 8),
 ];
 
 thread_local! {
@@ -45,6 +48,35 @@ pub(super) fn release(buffer: Vec<u8>) {
     });
 }
 
+/// A stream that is not read keeps a whole shared buffer, however little of it is its own. So only this many are shared at a time.
+static SHARED_BUFFERS: Semaphore = Semaphore::const_new(16);
+
+/// Returns to the pool with the last reference to it.
+struct SharedBuffer {
+    buffer: Vec<u8>,
+    _permit: SemaphorePermit<'static>,
+}
+
+impl AsRef<[u8]> for SharedBuffer {
+    fn as_ref(&self) -> &[u8] {
+        &self.buffer
+    }
+}
+
+impl Drop for SharedBuffer {
+    fn drop(&mut self) {
+        release(std::mem::take(&mut self.buffer));
+    }
+}
+
+/// Takes a buffer, so that parts of it can be kept without a copy. Leaves it in place if too many are shared.
+pub(super) fn share(buffer: &mut Vec<u8>) -> Option<Bytes> {
+    Some(Bytes::from_owner(SharedBuffer {
+        _permit: SHARED_BUFFERS.try_acquire().ok()?,
+        buffer: std::mem::take(buffer),
+    }))
+}
+
 /// Frees this thread's spare buffers. Call it periodically; a busy thread reallocates at once.
 pub fn free_spare_buffers() {
     SPARE.take();
@@ -65,7 +97,7 @@ mod tests {
         for _ in 0..10 {
             release(vec![0; 640 * 1024]);
         }
-        SPARE.with_borrow(|spare| assert_eq!(spare[3].len(), 2));
+        SPARE.with_borrow(|spare| assert_eq!(spare[3].len(), 8));
         assert_eq!(acquire(1 << 20).len(), 1 << 20);
         release(vec![0; 1 << 20]);
         release(Vec::new());

@@ -49,6 +49,9 @@ use crate::role::Role;
 /// but 100,000 frames of the minimum size.
 const POLL_BUDGET_FRAMES: u64 = 1024;
 
+/// If one read has this much for streams without a socket, they get references to the receive buffer in place of copies.
+const MIN_SHARED_BYTES: usize = 48 * 1024;
+
 /// How long a graceful close waits for the peer to receive the final bytes.
 const CLOSE_TIMEOUT: Duration = Duration::from_secs(30);
 
@@ -351,23 +354,39 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Driver<T> {
             return;
         }
         let mut events = std::mem::take(&mut self.events);
+        let for_readers = events.iter().map(|event| match *event {
+            SessionEvent::Data { slot, length, .. }
+                if core.session.entry(slot).data.sink.is_none() =>
+            {
+                length
+            }
+            _ => 0,
+        });
+        let shared = (for_readers.sum::<usize>() >= MIN_SHARED_BYTES)
+            .then(|| self.input.share())
+            .flatten();
+        let plaintext = |range: std::ops::Range<usize>| match &shared {
+            Some(buffer) => IoSlice::new(&buffer[range]),
+            None => IoSlice::new(self.input.plaintext(range)),
+        };
+
         let mut rest = events.drain(..).peekable();
         while let Some(event) = rest.next() {
             match event {
                 SessionEvent::Data { slot, at, length } => {
                     let mut slices = [IoSlice::new(&[]); MAX_IO_SLICES];
-                    slices[0] = IoSlice::new(self.input.plaintext(at..at + length));
+                    slices[0] = plaintext(at..at + length);
                     let (mut count, mut total) = (1, length);
                     while count < MAX_IO_SLICES
                         && let Some(SessionEvent::Data { slot: same, .. }) = rest.peek()
                         && *same == slot
                         && let Some(SessionEvent::Data { at, length, .. }) = rest.next()
                     {
-                        slices[count] = IoSlice::new(self.input.plaintext(at..at + length));
+                        slices[count] = plaintext(at..at + length);
                         count += 1;
                         total += length;
                     }
-                    deliver_data(core, slot, &slices[..count], total);
+                    deliver_data(core, slot, &slices[..count], total, shared.as_ref());
                 }
                 SessionEvent::Ended { slot } => wake(&mut core.session.entry(slot).data.receiver),
                 SessionEvent::Request { slot, request } => self.requests.push_back((slot, request)),
@@ -505,8 +524,14 @@ enum ProtocolError {
     Session(#[from] Violation),
 }
 
-/// Writes received data to the stream's socket, if it has one, and buffers the remainder.
-fn deliver_data(core: &mut TunnelCore, slot: Slot, slices: &[IoSlice<'_>], total: usize) {
+/// Writes received data to the stream's socket, if it has one, and buffers the remainder. `shared` is the buffer that holds it.
+fn deliver_data(
+    core: &mut TunnelCore,
+    slot: Slot,
+    slices: &[IoSlice<'_>],
+    total: usize,
+    shared: Option<&Bytes>,
+) {
     let entry = core.session.entry(slot);
     let data = &mut entry.data;
     let mut written = 0;
@@ -537,7 +562,11 @@ fn deliver_data(core: &mut TunnelCore, slot: Slot, slices: &[IoSlice<'_>], total
         for slice in slices {
             let skipped = skip.min(slice.len());
             skip -= skipped;
-            buffered.push(Bytes::copy_from_slice(&slice[skipped..]));
+            let rest = &slice[skipped..];
+            buffered.push(shared.map_or_else(
+                || Bytes::copy_from_slice(rest),
+                |buffer| buffer.slice_ref(rest),
+            ));
         }
         wake(&mut data.receiver);
         entry.window.on_blocked(Instant::now());

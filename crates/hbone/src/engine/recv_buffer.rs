@@ -4,6 +4,8 @@
 
 use std::ops::Range;
 
+use bytes::Bytes;
+
 use super::buffer_pool;
 use super::record::{self, ContentType, Opener, RECORD_HEADER_LEN, RecordError};
 
@@ -148,6 +150,18 @@ impl RecvBuffer {
         &self.buffer[range]
     }
 
+    /// Gives the buffer away, and goes on with another. The ranges returned so far then refer to the result.
+    pub(super) fn share(&mut self) -> Option<Bytes> {
+        let shared = buffer_pool::share(&mut self.buffer)?;
+        let unopened = &shared[self.start..self.end];
+        if !unopened.is_empty() {
+            self.buffer = buffer_pool::acquire(self.read_size.max(unopened.len() + MIN_READ_SIZE));
+            self.buffer[..unopened.len()].copy_from_slice(unopened);
+        }
+        (self.start, self.end) = (0, unopened.len());
+        Some(shared)
+    }
+
     /// Whether the peer has sent close_notify.
     pub(super) fn closed_cleanly(&self) -> bool {
         self.closed
@@ -290,6 +304,34 @@ mod tests {
             reader.release_if_empty();
             assert!(reader.buffer.is_empty(), "an idle tunnel holds no buffer");
         }
+    }
+
+    #[test]
+    fn a_partial_record_survives_the_sharing_of_its_buffer() {
+        let (mut peer, mut reader) = pair();
+        let wire = [b"one", b"two"]
+            .map(|text| peer.record(ContentType::ApplicationData, text))
+            .concat();
+        let (start, end) = wire.split_at(wire.len() - 4);
+        let content = RECORD_HEADER_LEN..RECORD_HEADER_LEN + 3;
+
+        assert_eq!(
+            feed(&mut reader, start).unwrap(),
+            [OpenedRecord::Data(content.clone())]
+        );
+        // Other tests may hold all shared buffers for a moment.
+        let shared = std::iter::repeat_with(|| reader.share())
+            .flatten()
+            .next()
+            .unwrap();
+        assert_eq!(
+            feed(&mut reader, end).unwrap(),
+            [OpenedRecord::Data(content.clone())]
+        );
+        assert_eq!(
+            [&shared[content.clone()], reader.plaintext(content)],
+            [b"one", b"two"]
+        );
     }
 
     #[test]
