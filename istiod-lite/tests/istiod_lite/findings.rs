@@ -92,12 +92,14 @@ const MISCONFIGURED: &[(&str, &str, &str, &str)] = &[
     (ROUTE, "", "parentRefs: [{group: '', kind: Service, name: cart}], rules: [{backendRefs: [{name: cart, port: 81}]}]", "has no TCP port 81"),
     (ROUTE, "", "parentRefs: [{group: '', kind: Service, name: carts}], rules: [{}]", "there is no service shop/carts"),
     (ROUTE, "", "parentRefs: [{group: '', kind: Service, name: db}], rules: [{}]", "the route has no effect"),
-    (VIRTUAL, "", "hosts: [cart], http: [{route: [{destination: {host: stock, subset: v3}}]}]", "has a subset \"v3\""),
-    (VIRTUAL, "", "hosts: [cart], http: [{route: [{destination: {host: stock, subset: v2}}]}]", "has the labels of subset \"v2\""),
+    (VIRTUAL, "", "hosts: [a], http: [{route: [{destination: {host: stock, subset: v3}}]}]", "has a subset \"v3\""),
+    (VIRTUAL, "", "hosts: [b], http: [{route: [{destination: {host: stock, subset: v2}}]}]", "has the labels of subset \"v2\""),
     (VIRTUAL, "", "hosts: [db], http: [{directResponse: {status: 418}}]", "spec.hosts: db.shop.svc.cluster.local is not bound to a waypoint"),
-    (VIRTUAL, "", "hosts: [cart, carts], http: [{directResponse: {status: 418}}]", "has the host carts.shop"),
-    (VIRTUAL, "", "hosts: [cart], exportTo: [bank], http: [{directResponse: {status: 418}}]", "does not see this"),
-    (VIRTUAL, "", "hosts: [cart], http: [{directResponse: {status: 418}, retrys: {}}]", "retrys"),
+    (VIRTUAL, "", "hosts: [c, carts], http: [{directResponse: {status: 418}}]", "has the host carts.shop"),
+    (VIRTUAL, "", "hosts: [d], exportTo: [bank], http: [{directResponse: {status: 418}}]", "does not see this"),
+    (VIRTUAL, "", "hosts: [e], http: [{directResponse: {status: 418}, retrys: {}}]", "retrys"),
+    (VIRTUAL, "", "hosts: [f], http: [{directResponse: {status: 418}}]", "also routes f.shop"),
+    (VIRTUAL, "", "hosts: [f], http: [{directResponse: {status: 419}}]", "also routes f.shop"),
     (RULE, "", "host: db", "is not bound to a waypoint"),
     (POLICY, "", "targetRefs: [{group: '', kind: Service, name: db}]", "is not bound to a waypoint"),
     (POLICY, "", "selector: {matchLabels: {app: typo}}", "no pod has the labels app=typo"),
@@ -175,7 +177,14 @@ async fn page_with(server: &TestServer, expected: &[(String, String)]) -> Value 
 
 #[tokio::test]
 async fn each_misconfiguration_gives_one_finding_live_and_offline_until_it_is_removed() {
-    let correct = documents(CORRECT);
+    let mut correct = documents(CORRECT);
+    // Two VirtualServices of one host are a finding, so each case has its own.
+    for name in 'a'..='f' {
+        correct.extend(documents(&format!(
+            "{{apiVersion: v1, kind: Service, metadata: {{name: {name}, labels: {{istio.io/use-waypoint: waypoint}}}}, \
+             spec: {{selector: {{app: all}}, ports: [{{name: http, port: 80}}]}}}}"
+        )));
+    }
     assert_eq!(offline(&correct), []);
     let injected = MISCONFIGURED.iter().enumerate().flat_map(|(number, (kind, metadata, spec, _))| {
         let (version, kind) = kind.split_once(' ').expect("a version and a kind");
