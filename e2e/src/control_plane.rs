@@ -3,6 +3,7 @@
 
 pub mod client;
 pub mod conformance;
+mod istiod;
 
 use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
@@ -28,11 +29,13 @@ pub enum Source<'a> {
     Kubernetes { kubeconfig: &'a Path, token: String },
 }
 
-/// An istiod-lite process. It is killed on drop.
+/// An istiod-lite process, or Istio's istiod. It is killed on drop.
 pub struct ControlPlane {
     process: Child,
     listen: SocketAddr,
     admin: SocketAddr,
+    /// The name in its certificate, unless that has its address.
+    server_name: Option<&'static str>,
     state: PathBuf,
     token: String,
     /// Signs the tokens for a directory source.
@@ -84,22 +87,12 @@ impl ControlPlane {
             .kill_on_drop(true)
             .spawn()
             .with_context(|| format!("cannot run istiod-lite from {}", bin_dir.display()))?;
-        let deadline = Instant::now() + WAIT_TIMEOUT;
-        while !is_ready(admin).await {
-            if let Some(status) = process.try_wait()? {
-                let log = std::fs::read_to_string(root.join("log")).unwrap_or_default();
-                bail!("istiod-lite exited ({status}): {log}");
-            }
-            ensure!(
-                Instant::now() < deadline,
-                "istiod-lite is not ready after {WAIT_TIMEOUT:?}"
-            );
-            tokio::time::sleep(Duration::from_millis(2)).await;
-        }
+        wait_until_ready(&mut process, admin, &root.join("log")).await?;
         Ok(Self {
             process,
             listen,
             admin,
+            server_name: None,
             state,
             token,
             issuer,
@@ -214,6 +207,22 @@ pub fn memory_kib(process: &Child, field: &str) -> Result<u64> {
     number
         .and_then(|number| number.parse().ok())
         .with_context(|| format!("no {field}"))
+}
+
+async fn wait_until_ready(process: &mut Child, admin: SocketAddr, log: &Path) -> Result<()> {
+    let deadline = Instant::now() + WAIT_TIMEOUT;
+    while !is_ready(admin).await {
+        if let Some(status) = process.try_wait()? {
+            let log = std::fs::read_to_string(log).unwrap_or_default();
+            bail!("the control plane exited ({status}): {log}");
+        }
+        ensure!(
+            Instant::now() < deadline,
+            "the control plane is not ready after {WAIT_TIMEOUT:?}"
+        );
+        tokio::time::sleep(Duration::from_millis(2)).await;
+    }
+    Ok(())
 }
 
 async fn is_ready(admin: SocketAddr) -> bool {

@@ -117,6 +117,17 @@ impl Lab {
         )
     }
 
+    /// Starts a lab with Linkerd support.
+    pub fn start_with_linkerd(environment: &Environment, start: &StartOptions) -> Result<Self> {
+        Self::start_with(
+            environment,
+            start,
+            LabVariant::Linkerd,
+            &ClusterOptions::default(),
+            |_progress| {},
+        )
+    }
+
     /// Starts a lab in which `ipam` assigns addresses. It needs an API server.
     pub fn start_with_ipam(
         environment: &Environment,

@@ -7,6 +7,8 @@
 //!    └── rolling update of pods ─► the last client has received all changes
 //! ```
 
+mod istiod;
+
 use std::collections::BTreeSet;
 use std::ops::Range;
 use std::path::Path;
@@ -80,6 +82,12 @@ pub(super) fn run(args: &ControlPlaneArgs, environment: &Environment) -> Result<
     let runtime = tokio::runtime::Builder::new_multi_thread()
         .enable_all()
         .build()?;
+    if let Some(program) = &args.istiod {
+        return runtime
+            .block_on(istiod::compare(&bin_dir, program, args))
+            .map(|()| true);
+    }
+
     let mut rows = Vec::new();
     for pods in &args.pods {
         rows.push(runtime.block_on(measure(&bin_dir, *pods, args))?);
@@ -100,11 +108,7 @@ async fn measure(bin_dir: &Path, pods: usize, args: &ControlPlaneArgs) -> Result
     let start = Instant::now();
     populate(&cluster, pods, services, policies).await?;
     let populated = start.elapsed();
-    let mut tokens = Vec::new();
-    for pod in (0..args.clients).map(ztunnel_pod) {
-        cluster.put(&pod).await?;
-        tokens.push(cluster.token(&pod, AUDIENCE).await?);
-    }
+    let tokens = add_clients(&cluster, args.clients).await?;
 
     let started = Instant::now();
     let source = Source::Kubernetes {
@@ -187,6 +191,16 @@ async fn populate(cluster: &Cluster, pods: usize, services: usize, policies: usi
     put_all(cluster, 0..services, service).await?;
     put_all(cluster, 0..policies, |number| policy(number, services)).await?;
     put_all(cluster, 0..pods, |number| pod(number, services, true)).await
+}
+
+/// Creates the clients' pods, and returns their tokens.
+async fn add_clients(cluster: &Cluster, count: usize) -> Result<Vec<String>> {
+    let mut tokens = Vec::new();
+    for pod in (0..count).map(ztunnel_pod) {
+        cluster.put(&pod).await?;
+        tokens.push(cluster.token(&pod, AUDIENCE).await?);
+    }
+    Ok(tokens)
 }
 
 async fn put_all(

@@ -94,7 +94,7 @@ impl Goal {
     pub(super) fn check(
         description: String,
         value: Option<f64>,
-        met: fn(f64) -> bool,
+        met: impl Fn(f64) -> bool,
     ) -> Option<Self> {
         value.map(|value| Self {
             description,

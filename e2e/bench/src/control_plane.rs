@@ -47,8 +47,8 @@ pub(crate) struct ControlPlaneArgs {
     pub(super) clients: usize,
     /// Number of runs; the median is reported
     #[arg(long, default_value_t = 5)]
-    runs: usize,
-    /// Use a real API server instead of a directory of manifests; makes a single run
+    pub(super) runs: usize,
+    /// Use a real API server instead of a directory of manifests; makes a single run, except with --istiod
     #[arg(long)]
     api_server: bool,
     /// Services to create in the API server
@@ -60,6 +60,14 @@ pub(crate) struct ControlPlaneArgs {
     /// Pods to replace in the rolling update
     #[arg(long, default_value_t = 1000, requires = "api_server")]
     pub(super) replaced: usize,
+    /// Compare start-up, memory and one change with this `pilot-discovery`, in alternating runs
+    #[arg(
+        long,
+        value_name = "PROGRAM",
+        requires = "api_server",
+        conflicts_with = "replaced"
+    )]
+    pub(super) istiod: Option<PathBuf>,
     /// Print JSON
     #[arg(long)]
     pub(super) json: bool,

@@ -112,7 +112,12 @@ pub(crate) fn run(args: &DataPathArgs, environment: &Environment) -> Result<bool
         write(file, &document.with_context(|| file.display().to_string())?)?;
     }
     match args.output {
-        OutputFormat::Table => print!("{report}"),
+        OutputFormat::Table => {
+            println!("{report}");
+            for goal in cpu_ratios::goals(&results) {
+                println!("- {goal}");
+            }
+        }
         OutputFormat::Json => println!("{}", serde_json::to_string_pretty(&results)?),
     }
     Ok(results.samples.iter().all(|sample| sample.errors == 0))

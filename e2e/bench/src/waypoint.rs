@@ -9,6 +9,7 @@
 
 mod envoy;
 mod fixture;
+mod linkerd;
 mod results;
 
 use std::path::{Path, PathBuf};
@@ -34,10 +35,15 @@ pub(crate) struct WaypointArgs {
     #[arg(long, value_delimiter = ',', default_value = "16,64,256,2000")]
     connections: Vec<usize>,
     /// Connections in the high-concurrency case, also used to measure memory; 0 skips it
-    #[arg(long, visible_alias = "high-concurrency", default_value_t = 15_000)]
+    #[arg(
+        long,
+        visible_alias = "high-concurrency",
+        default_value_t = 15_000,
+        default_value_if("linkerd", "true", "0")
+    )]
     crowd: usize,
     /// Routes in the many-routes case; 0 or 1 skips it
-    #[arg(long, default_value_t = 1000)]
+    #[arg(long, default_value_t = 1000, default_value_if("linkerd", "true", "0"))]
     routes: usize,
     /// Run this Wasm module in every proxy; it must add the response header `x-plugins`, as those of `e2e/wasm/build` do
     #[arg(long, value_name = "FILE")]
@@ -45,6 +51,9 @@ pub(crate) struct WaypointArgs {
     /// Also measure this other build of the waypoint
     #[arg(long, value_name = "PROGRAM")]
     baseline: Option<PathBuf>,
+    /// Also measure the linkerd2-proxy of $LINKERD_PROXY; skips the cases with many routes and high concurrency
+    #[arg(long, conflicts_with_all = ["plugin", "routes", "crowd"])]
+    linkerd: bool,
 }
 
 /// Runs the benchmark and prints the results. Returns whether there were no errors and, in a release build, all goals
@@ -54,13 +63,20 @@ pub(super) fn run(args: &WaypointArgs, environment: &Environment) -> Result<bool
         !args.connections.is_empty(),
         "--connections must not be empty"
     );
+    if args.linkerd {
+        environment.linkerd_proxy()?;
+    }
     let features = args.plugin.as_ref().map(|_| binaries::WASM);
     let (bin_dir, envoy) = args.comparison.binaries(features.as_slice(), environment)?;
     let variants = Variants {
         plugin: args.plugin.as_ref().map(absolute).transpose()?,
         baseline: args.baseline.as_ref().map(absolute).transpose()?,
+        has_linkerd: args.linkerd,
     };
-    let contestants = 1 + usize::from(envoy.is_some()) + usize::from(args.baseline.is_some());
+    let contestants = 1
+        + usize::from(envoy.is_some())
+        + usize::from(args.baseline.is_some())
+        + usize::from(args.linkerd);
     let minutes = (args.estimate(contestants).as_secs_f64() / 60.0).ceil();
     eprintln!(
         "measuring {contestants} contestant(s), {} rounds: this takes about {minutes} min",

@@ -43,7 +43,7 @@ impl ClientFactory {
             root: RootSource::File(plane.roots()),
             token: TokenSource::Literal(Secret::from(token.to_owned())),
             cluster_id: "Kubernetes".to_owned(),
-            alt_hostname: None,
+            alt_hostname: plane.server_name.map(str::to_owned),
             headers: Vec::new(),
         };
         Ok(Self {

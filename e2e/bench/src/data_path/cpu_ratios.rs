@@ -1,9 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The table of Culvert's CPU time relative to the other proxies, with the targets.
+//! The table of Culvert's CPU time relative to the other proxies, and its goals.
 
 use super::cases::BenchCase;
 use super::load::LoadKind;
-use super::results::{AES_128, CULVERT, DIRECT, RELAY, Results, SHORTCUT};
+use super::results::{AES_128, CULVERT, Contestant, DIRECT, RELAY, Results, SHORTCUT};
+use crate::comparison::Goal;
 
 /// The highest acceptable ratios for a case: to the relay pair, and to Istio's ztunnel.
 const TARGETS: [(&str, f64, f64); 9] = [
@@ -26,6 +27,24 @@ fn target(case: &BenchCase, reference: &str) -> Option<f64> {
     }
 }
 
+pub(super) fn goals(results: &Results) -> Vec<Goal> {
+    let mut goals = Vec::new();
+    for case in results.cases() {
+        for Contestant { name, .. } in &results.contestants {
+            let Some(target) = target(case, name) else {
+                continue;
+            };
+            let description = format!(
+                "CPU time relative to {name}, at most {target:.2} ({})",
+                case.title
+            );
+            let ratio = results.ratio(case, CULVERT, name, |sample| sample.cpu);
+            goals.extend(Goal::check(description, ratio, |ratio| ratio <= target));
+        }
+    }
+    goals
+}
+
 /// Renders the table, or nothing if no other proxy was measured. Bulk cases have a second row for AES-128-GCM.
 pub(super) fn markdown(results: &Results) -> String {
     let names = results
@@ -38,11 +57,7 @@ pub(super) fn markdown(results: &Results) -> String {
     let row = |case: &BenchCase, contestant: &str, suffix: &str| {
         let cells = references.iter().map(|reference| {
             let ratio = results.ratio(case, contestant, reference, |sample| sample.cpu)?;
-            Some(match target(case, reference) {
-                Some(target) if ratio <= target => format!("{ratio:.2} (target {target:.2}: met)"),
-                Some(target) => format!("{ratio:.2} (target {target:.2}: missed)"),
-                None => format!("{ratio:.2}"),
-            })
+            Some(format!("{ratio:.2}"))
         });
         let cells: Vec<_> = cells.collect();
         cells.iter().any(Option::is_some).then(|| {
@@ -69,8 +84,8 @@ pub(super) fn markdown(results: &Results) -> String {
 
 #[cfg(test)]
 mod tests {
+    use super::super::results::Sample;
     use super::super::results::tests::{results, sample};
-    use super::super::results::{Contestant, Sample};
     use super::*;
 
     #[test]
@@ -99,10 +114,17 @@ mod tests {
         let expected = "
 | Culvert's CPU time divided by that of | relay | istio-ztunnel | envoy |
 |---|---|---|---|
-| bulk up, 1 stream | 2.00 (target 1.70: missed) | 0.50 (target 0.60: met) | 0.20 |
-| bulk up, 1 stream, with AES-128-GCM | 1.00 (target 1.70: met) | 0.25 (target 0.60: met) | 0.10 |
+| bulk up, 1 stream | 2.00 | 0.50 | 0.20 |
+| bulk up, 1 stream, with AES-128-GCM | 1.00 | 0.25 | 0.10 |
 ";
         assert_eq!(markdown(&results), expected);
+        assert_eq!(
+            Vec::from_iter(goals(&results).iter().map(Goal::to_string)),
+            [
+                "CPU time relative to relay, at most 1.70 (bulk up, 1 stream): 2.00, missed",
+                "CPU time relative to istio-ztunnel, at most 0.60 (bulk up, 1 stream): 0.50, met",
+            ]
+        );
     }
 
     #[test]

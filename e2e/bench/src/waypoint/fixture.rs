@@ -8,6 +8,7 @@ use std::time::Duration;
 use anyhow::{Context as _, Result, ensure};
 
 use super::envoy;
+use super::linkerd::{LINKERD, Sidecars};
 use crate::comparison::{self, CULVERT, ENVOY};
 use crate::data_path::fixture::{ToolProcess, mesh_manifests};
 use crate::data_path::load::{LoadResult, REQUESTS_PORT};
@@ -50,6 +51,7 @@ const BASELINE_WAYPOINT: Waypoint = Waypoint {
 pub(super) struct Variants {
     pub(super) plugin: Option<String>,
     pub(super) baseline: Option<String>,
+    pub(super) has_linkerd: bool,
 }
 
 impl Variants {
@@ -71,6 +73,7 @@ pub(super) struct Fixture {
     lab: Lab,
     variants: Variants,
     envoy: Option<(Envoy, PathBuf)>,
+    linkerd: Option<Sidecars>,
     _server: ToolProcess,
 }
 
@@ -113,6 +116,10 @@ impl Fixture {
         }
         let mut fixture = Self {
             lab,
+            linkerd: variants
+                .has_linkerd
+                .then(|| Sidecars::start(environment, start))
+                .transpose()?,
             variants,
             envoy: None,
             _server: server,
@@ -145,7 +152,7 @@ impl Fixture {
                 let get = |header: &str| {
                     let target = service_address(contestant);
                     let arguments = ["get", &target, "/sixty-four", "--header", header];
-                    self.lab.traffic("bench/client", &arguments)
+                    self.lab_of(contestant).traffic("bench/client", &arguments)
                 };
                 let report = get(&matching)?;
                 ensure!(report.is_done(), "{report:?}");
@@ -168,12 +175,26 @@ impl Fixture {
     /// Returns the names of the proxies under test.
     pub(super) fn contestants(&self) -> Vec<&'static str> {
         let envoy = self.envoy.iter().map(|_| ENVOY);
-        self.variants.waypoints().into_iter().chain(envoy).collect()
+        let linkerd = self.linkerd.iter().map(|_| LINKERD);
+        self.variants
+            .waypoints()
+            .into_iter()
+            .chain(envoy)
+            .chain(linkerd)
+            .collect()
+    }
+
+    fn lab_of(&self, contestant: &str) -> &Lab {
+        match (&self.linkerd, contestant) {
+            (Some(sidecars), LINKERD) => &sidecars.lab,
+            _ => &self.lab,
+        }
     }
 
     fn pid(&self, contestant: &str) -> Result<u32> {
-        match (&self.envoy, contestant) {
-            (Some((envoy, _)), ENVOY) => envoy.pid(),
+        match (&self.envoy, &self.linkerd, contestant) {
+            (Some((envoy, _)), _, ENVOY) => envoy.pid(),
+            (_, Some(sidecars), LINKERD) => Ok(sidecars.pid),
             _ => Ok(self.lab.process(&format!("bench/{contestant}"))?.pid),
         }
     }
@@ -212,7 +233,7 @@ impl Fixture {
             "--seconds",
             &seconds,
         ];
-        comparison::measure(&self.lab, pid, &arguments)
+        comparison::measure(self.lab_of(contestant), pid, &arguments)
             .with_context(|| format!("{connections} connections through {contestant}"))
     }
 
@@ -228,11 +249,11 @@ impl Fixture {
                 "--connections",
                 &connections,
             ];
-            let (client, line) =
-                ToolProcess::start(self.lab.exec_command("bench/client", &arguments))
-                    .with_context(|| {
-                        format!("{connections} idle connections through {contestant}")
-                    })?;
+            let (client, line) = ToolProcess::start(
+                self.lab_of(contestant)
+                    .exec_command("bench/client", &arguments),
+            )
+            .with_context(|| format!("{connections} idle connections through {contestant}"))?;
             let result: LoadResult =
                 serde_json::from_str(&line).context("invalid load generator output")?;
             if result.errors > 0 {

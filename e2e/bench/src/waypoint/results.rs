@@ -6,6 +6,7 @@ use std::fmt::Write as _;
 use serde::Serialize;
 
 use super::fixture::BASELINE;
+use super::linkerd::LINKERD;
 use crate::comparison::{CULVERT, ENVOY, Goal, heading};
 use crate::data_path::results::{Machine, median};
 
@@ -127,6 +128,16 @@ impl Results {
                 |value| value < 1.0,
             );
             add(
+                format!("requests per CPU second relative to Linkerd, above 1 ({title})"),
+                self.ratio((LINKERD, case), culvert, |sample| sample.cpu_per_10k),
+                |value| value > 1.0,
+            );
+            add(
+                format!("p99 relative to Linkerd, below 1 ({title})"),
+                self.ratio(culvert, (LINKERD, case), |sample| sample.p99_us),
+                |value| value < 1.0,
+            );
+            add(
                 format!(
                     "requests per CPU second relative to the baseline, at least 0.95 ({title})"
                 ),
@@ -181,7 +192,7 @@ impl Results {
         let mut text = heading(&self.machine, self.rounds, self.seconds);
         text.push_str("| connections | routes | | requests/s | CPU per 10,000 | p50 | p99 | errors |\n|---|---|---|---|---|---|---|---|\n");
         for case in self.cases() {
-            for contestant in [CULVERT, BASELINE, ENVOY] {
+            for contestant in [CULVERT, BASELINE, ENVOY, LINKERD] {
                 let median_of = |value: fn(&Sample) -> f64| {
                     median(self.samples_of(contestant, case).map(value))
                 };
