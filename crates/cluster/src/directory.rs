@@ -7,7 +7,7 @@
 mod manifests;
 mod watch;
 
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::fs;
 use std::io::{self, PipeReader, Read};
 use std::os::fd::AsFd;
@@ -20,10 +20,14 @@ use crate::overlay::STATUS_DIRECTORY;
 use crate::source::{OpenError, Origin, Source};
 use kinds::parse::{MAX_DIRECTORY_DEPTH, MAX_FILE_BYTES};
 use kinds::{Batch, Diagnostic, Severity};
-use manifests::{FileContents, ManifestStore, SnapshotStore};
+use manifests::{FileContents, ManifestStore, SnapshotStore, ValidFile};
 use watch::{Changes, DirectoryWatcher, EntryKind, WakeReason, classify, sleep_unless_closed};
 
 const MAX_STATUS_BYTES: u64 = 1 << 20;
+
+/// Many new files, as at the start, are parsed on up to this many threads, with at least this many files for each.
+const MAX_PARSER_THREADS: usize = 4;
+const MIN_FILES_PER_THREAD: usize = 64;
 
 /// Changes that are at most this far apart go into one batch.
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(5);
@@ -230,8 +234,20 @@ impl DirectoryScanner {
                 self.manifests.remove(&known);
             }
         }
-        for file in &listing.files {
-            self.scan_file(file);
+
+        let paths = listing.files.iter().map(PathBuf::as_path);
+        let new = Vec::from_iter(
+            paths
+                .clone()
+                .filter(|path| self.manifests.is_new_manifest(path)),
+        );
+        let mut parsed = parse_in_parallel(&self.root, &new);
+        // In the listing's order, which decides between two definitions of an object.
+        for path in paths {
+            match parsed.remove(path) {
+                Some(file) => self.manifests.add(path, file),
+                None => self.scan_file(path),
+            }
         }
     }
 
@@ -303,6 +319,36 @@ impl DirectoryScanner {
             }
         }
     }
+}
+
+/// Returns the valid files, or none if there are too few. The caller reads the others, and reports their errors.
+fn parse_in_parallel<'p>(root: &Path, paths: &[&'p Path]) -> HashMap<&'p Path, ValidFile> {
+    let useful_threads = (paths.len() / MIN_FILES_PER_THREAD).min(MAX_PARSER_THREADS);
+    if useful_threads < 2 {
+        return HashMap::new();
+    }
+    let threads = std::thread::available_parallelism()
+        .map_or(1, usize::from)
+        .min(useful_threads);
+
+    let parse = |&path: &&'p Path| {
+        let contents = read(&root.join(path), MAX_FILE_BYTES).ok()?;
+        Some((path, ValidFile::parse(path, contents)?))
+    };
+    std::thread::scope(|scope| {
+        let running = paths
+            .chunks(paths.len().div_ceil(threads))
+            .filter_map(|part| {
+                let parse_part = || Vec::from_iter(part.iter().filter_map(parse));
+                std::thread::Builder::new()
+                    .spawn_scoped(scope, parse_part)
+                    .ok()
+            });
+        let running = Vec::from_iter(running).into_iter();
+        running
+            .flat_map(|thread| thread.join().unwrap_or_default())
+            .collect()
+    })
 }
 
 fn size_limit(path: &Path) -> u64 {

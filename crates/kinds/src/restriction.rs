@@ -76,12 +76,36 @@ pub fn resembles(key: &str, known: &str) -> bool {
 /// Whether two words differ by one edit, or two if they are long, apart from case and punctuation.
 fn is_near(word: &str, known: &str) -> bool {
     let allowed_edits = if known.len() < 10 { 1 } else { 2 };
-    // This runs for each label of each pod, and most differ in length.
-    if letters(word).count().abs_diff(letters(known).count()) > allowed_edits {
+    // This runs for each label of each pod, and the edit distance is costly.
+    if LetterSet::of(word).min_edits(LetterSet::of(known)) > allowed_edits {
         return false;
     }
     let [word, known] = [word, known].map(|text| letters(text).collect::<String>());
     strsim::osa_distance(&word, &known) <= allowed_edits
+}
+
+/// The number of letters and digits of a word, and which ones occur in it. Some share a bit.
+#[derive(Clone, Copy, Default)]
+struct LetterSet {
+    count: usize,
+    bits: u32,
+}
+
+impl LetterSet {
+    fn of(word: &str) -> Self {
+        let mut set = Self::default();
+        for letter in word.bytes().filter(u8::is_ascii_alphanumeric) {
+            set.count += 1;
+            set.bits |= 1 << (letter % 32);
+        }
+        set
+    }
+
+    /// A lower bound of the edit distance: one edit adds at most one letter.
+    fn min_edits(self, to: Self) -> usize {
+        let missing = (to.bits & !self.bits).count_ones() as usize;
+        missing.max(self.count.abs_diff(to.count))
+    }
 }
 
 fn letters(text: &str) -> impl Iterator<Item = char> {
@@ -137,6 +161,24 @@ mod tests {
             "",
         ] {
             assert!(!is_restriction(key), "{key}");
+        }
+    }
+
+    #[test]
+    fn the_lower_bound_never_exceeds_the_edit_distance() {
+        let words = [
+            "", "ab", "BA", "a-b", "p0", "0p1", "dry-run", "Dry_Run", "dyrrun", "dérun",
+            "xdryrunz", "version",
+        ];
+        for word in words {
+            for known in words {
+                let [left, right] = [word, known].map(|text| letters(text).collect::<String>());
+                let bound = LetterSet::of(word).min_edits(LetterSet::of(known));
+                assert!(
+                    bound <= strsim::osa_distance(&left, &right),
+                    "{word} {known}"
+                );
+            }
         }
     }
 }

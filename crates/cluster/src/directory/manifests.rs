@@ -33,6 +33,17 @@ pub(crate) use snapshot::SnapshotStore;
 /// The bytes of a file, or the reason why it could not be read.
 pub(crate) type FileContents = Result<Vec<u8>, String>;
 
+/// A manifest file without errors. It needs no previous version, so any thread can parse it.
+pub(crate) struct ValidFile(ManifestFile);
+
+impl ValidFile {
+    pub(crate) fn parse(path: &Path, contents: FileContents) -> Option<Self> {
+        let file = ManifestFile::read(path, contents, &ManifestFile::default());
+        let is_valid = file.invalid_contents.is_none() && !file.unknown_scope;
+        is_valid.then_some(Self(file))
+    }
+}
+
 #[derive(Debug, Default)]
 pub(crate) struct ManifestStore {
     files: BTreeMap<Arc<Path>, ManifestFile>,
@@ -97,6 +108,17 @@ impl ManifestStore {
         } else {
             self.read_manifest(path, contents);
         }
+    }
+
+    pub(crate) fn is_new_manifest(&self, path: &Path) -> bool {
+        !path.starts_with(STATUS_DIRECTORY) && !self.files.contains_key(path)
+    }
+
+    /// Like [`Self::read`], for a path that [`Self::is_new_manifest`].
+    pub(crate) fn add(&mut self, path: &Path, ValidFile(file): ValidFile) {
+        let path = Arc::from(path);
+        self.unsaved.insert(Arc::clone(&path));
+        self.replace(path, &ManifestFile::default(), file);
     }
 
     /// Handles the deletion of a file.

@@ -71,3 +71,38 @@ async fn loader_and_directory_source_read_every_format_that_kubectl_reads() {
         );
     }
 }
+
+#[tokio::test]
+async fn files_that_are_parsed_in_parallel_keep_their_order_errors_and_snapshots() {
+    const FILES: usize = 3 * super::MIN_FILES_PER_THREAD;
+    let directory = tempfile::tempdir().unwrap();
+    let snapshots = tempfile::tempdir().unwrap();
+    let write = |number: usize, text: &str| {
+        fs::write(directory.path().join(format!("{number:03}.yaml")), text).unwrap()
+    };
+    let start = async || {
+        let source =
+            crate::Directory::open_persistent(directory.path(), snapshots.path().to_owned());
+        let batch = source.unwrap().next().await;
+        let files = batch
+            .problems
+            .iter()
+            .map(|problem| problem.file.display().to_string());
+        (
+            batch.events.into_iter().count(),
+            Vec::from_iter(files).join(" "),
+        )
+    };
+
+    // The last file repeats the first.
+    for number in 0..=FILES {
+        write(
+            number,
+            &A.replace("name: a", &format!("name: a{}", number % FILES)),
+        );
+    }
+    assert_eq!(start().await, (FILES, format!("{FILES}.yaml")));
+
+    write(7, "{");
+    assert_eq!(start().await, (FILES, format!("007.yaml {FILES}.yaml")));
+}

@@ -28,6 +28,11 @@ pub(super) fn restore(metadata: &mut ObjectMeta, object: &Node<'_>) {
                     add_keys(node, keys);
                 }
             }
+            (
+                "name" | "generateName" | "namespace" | "uid" | "resourceVersion" | "generation"
+                | "creationTimestamp",
+                _,
+            ) => add_keys(node, keys),
             _ => {
                 keys.push(section.as_ref());
                 add_keys(node, keys);
