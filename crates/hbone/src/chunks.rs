@@ -51,12 +51,15 @@ impl Chunks {
         }
     }
 
+    pub(crate) fn iter(&self) -> impl Iterator<Item = &[u8]> {
+        let last = (!self.merged.is_empty()).then_some(&self.merged[..]);
+        self.queue.iter().map(|chunk| &chunk[..]).chain(last)
+    }
+
     /// Fills `slices` from the front of the queue and returns how many it filled.
     pub(crate) fn slices<'s>(&'s self, slices: &mut [IoSlice<'s>; MAX_IO_SLICES]) -> usize {
-        let last = (!self.merged.is_empty()).then_some(&self.merged[..]);
-        let chunks = self.queue.iter().map(|chunk| &chunk[..]).chain(last);
         let mut filled = 0;
-        for (slice, chunk) in slices.iter_mut().zip(chunks) {
+        for (slice, chunk) in slices.iter_mut().zip(self.iter()) {
             *slice = IoSlice::new(chunk);
             filled += 1;
         }

@@ -5,12 +5,14 @@
 //! authority, which determines routing, and lenient for metadata: an unparsable header counts as absent. All sizes are
 //! bounded.
 
+mod address;
 mod authority;
 mod baggage;
 mod connect_udp;
 mod forwarded;
 mod traceparent;
 
+pub use address::DisplayAddr;
 pub use authority::{Authority, AuthorityError};
 pub use baggage::{Baggage, WorkloadKind};
 pub use forwarded::Forwarded;

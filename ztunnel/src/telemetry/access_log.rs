@@ -7,7 +7,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use hbone::wire::Authority;
+use hbone::wire::{Authority, DisplayAddr};
 use spiffe::SpiffeId;
 use tracing::Level;
 
@@ -49,12 +49,12 @@ macro_rules! access_line {
             parent: None,
             $level,
             {
-                src.addr = %ends.source,
+                src.addr = %DisplayAddr(ends.source),
                 src.workload = from.log_name(),
                 src.namespace = non_empty(&from.standard.namespace),
                 src.identity = ends.source_identity(),
                 src.cluster = non_empty(&from.standard.cluster),
-                dst.addr = %ends.destination,
+                dst.addr = %DisplayAddr(ends.destination),
                 dst.hbone_addr = ends.authority.map(tracing::field::display),
                 dst.service = service.and_then(|service| non_empty(&service.hostname)),
                 dst.workload = to.log_name(),

@@ -127,14 +127,29 @@ impl SendBuffer {
         max_frame: usize,
         read: impl FnOnce(&mut [IoSliceMut<'_>]) -> io::Result<usize>,
     ) -> io::Result<usize> {
+        // Most writes are small, and preparing all slices would cost more than their data does.
+        if max <= max_frame.min(MAX_PLAINTEXT) {
+            self.data_in_slices::<2>(stream, max, max_frame, read)
+        } else {
+            self.data_in_slices::<MAX_SLICES>(stream, max, max_frame, read)
+        }
+    }
+
+    fn data_in_slices<const SLICES: usize>(
+        &mut self,
+        stream: u32,
+        max: usize,
+        max_frame: usize,
+        read: impl FnOnce(&mut [IoSliceMut<'_>]) -> io::Result<usize>,
+    ) -> io::Result<usize> {
         let max_frames = max.div_ceil(max_frame);
         self.reserve(max + max_frames * frame::HEADER_LEN);
-        let mut frames = [FrameLayout::default(); MAX_SLICES];
-        let mut pieces = [(0, 0); MAX_SLICES];
+        let mut frames = [FrameLayout::default(); SLICES];
+        let mut pieces = [(0, 0); SLICES];
         let (mut frame_count, mut piece_count) = (0, 0);
         let mut position = self.open;
         let mut left = max;
-        while left > 0 && piece_count < MAX_SLICES {
+        while left > 0 && piece_count < SLICES {
             let payload = left.min(max_frame);
             frames[frame_count] = FrameLayout {
                 header: position,
@@ -142,7 +157,7 @@ impl SendBuffer {
             };
             position += frame::HEADER_LEN;
             let mut rest = payload;
-            while rest > 0 && piece_count < MAX_SLICES {
+            while rest > 0 && piece_count < SLICES {
                 let length = rest.min(MAX_PLAINTEXT - position % MAX_PLAINTEXT);
                 pieces[piece_count] = (position, length);
                 piece_count += 1;
@@ -154,14 +169,14 @@ impl SendBuffer {
             frame_count += 1;
         }
         let count = {
-            let mut parts = [const { None }; MAX_SLICES];
+            let mut parts = [const { None }; SLICES];
             split(
                 &mut self.buffer,
                 self.sealed,
                 &pieces[..piece_count],
                 &mut parts,
             );
-            let mut slices: [IoSliceMut<'_>; MAX_SLICES] =
+            let mut slices: [IoSliceMut<'_>; SLICES] =
                 parts.map(|part| IoSliceMut::new(part.unwrap_or_default()));
             read(&mut slices[..piece_count])?
         };

@@ -127,12 +127,13 @@ impl AsyncRead for NativeStream {
         let data = &mut core.session.entry(self.slot).data;
         if let Some(buffered) = data.pending() {
             let mut count = 0;
-            let mut slices = [IoSlice::new(&[]); MAX_IO_SLICES];
-            let filled = buffered.slices(&mut slices);
-            for slice in &slices[..filled] {
-                let part = slice.len().min(buffer.remaining());
-                buffer.put_slice(&slice[..part]);
+            for chunk in buffered.iter() {
+                let part = chunk.len().min(buffer.remaining());
+                buffer.put_slice(&chunk[..part]);
                 count += part;
+                if buffer.remaining() == 0 {
+                    break;
+                }
             }
             core.consume(self.slot, count);
             return Poll::Ready(Ok(()));

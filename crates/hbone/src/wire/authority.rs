@@ -75,7 +75,7 @@ impl FromStr for Authority {
 impl fmt::Display for Authority {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         match self {
-            Self::Addr(SocketAddr::V4(address)) => address.fmt(f),
+            Self::Addr(address @ SocketAddr::V4(_)) => super::DisplayAddr(*address).fmt(f),
             // Not the address's own `Display`, because a zone ID must not be sent.
             Self::Addr(SocketAddr::V6(address)) => {
                 write!(f, "[{}]:{}", address.ip(), address.port())

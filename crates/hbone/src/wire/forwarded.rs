@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The `forwarded` header (RFC 7239): the client's address and the service that it requested.
 
+use std::fmt::Write as _;
 use std::net::SocketAddr;
 
 use http::HeaderValue;
@@ -39,11 +40,9 @@ impl Forwarded {
 
     /// Encodes the header value, or returns `None` if it would be empty.
     pub(super) fn to_header(&self) -> Option<HeaderValue> {
-        let mut text = String::new();
+        let mut text = String::with_capacity(96);
         if let Some(source) = self.source {
-            text.push_str("for=\"");
-            text.push_str(&Authority::from(source).to_string());
-            text.push('"');
+            let _ = write!(text, "for=\"{}\"", Authority::from(source));
         }
         if let Some(host) = self.host.as_deref().filter(|host| is_encodable(host)) {
             if !text.is_empty() {

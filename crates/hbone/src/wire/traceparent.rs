@@ -1,9 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The `traceparent` header (W3C Trace Context): which trace a connection belongs to.
 
-use std::fmt;
+use std::fmt::{self, Write as _};
 
 use http::HeaderValue;
+
+const ENCODED_LEN: usize = 55;
 
 /// A trace and the span in it that a tunnel was opened for.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
@@ -66,8 +68,9 @@ impl TraceParent {
     }
 
     pub(super) fn to_header(self) -> HeaderValue {
-        HeaderValue::try_from(self.to_string())
-            .expect("broken invariant: hexadecimal digits are visible ASCII")
+        let mut text = String::with_capacity(ENCODED_LEN);
+        let _ = write!(text, "{self}");
+        HeaderValue::try_from(text).expect("broken invariant: hexadecimal digits are visible ASCII")
     }
 }
 

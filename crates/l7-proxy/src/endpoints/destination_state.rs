@@ -179,12 +179,13 @@ impl DestinationState {
             },
         );
         let ejected = self.ejected.read();
-        let round_robin = self.round_robin.fetch_add(1, Ordering::Relaxed);
         let strategy = match (&policy.balancing, input.key) {
             (_, Some(key)) => PickStrategy::Hash(key),
             (LbPolicy::PeakEwma | LbPolicy::Hash(_), _) => PickStrategy::PeakEwma,
             (LbPolicy::LeastRequest, _) => PickStrategy::LeastRequest,
-            (LbPolicy::RoundRobin, _) => PickStrategy::RoundRobin(round_robin),
+            (LbPolicy::RoundRobin, _) => {
+                PickStrategy::RoundRobin(self.round_robin.fetch_add(1, Ordering::Relaxed))
+            }
             (LbPolicy::Random, _) => PickStrategy::Random,
         };
         let view = pick::BalancerView {

@@ -142,8 +142,10 @@ impl Body for ResponseBody {
 
 impl Drop for ResponseBody {
     fn drop(&mut self) {
-        self.finish(Err(Failure::ClientGone(
-            "before the response was complete".into(),
-        )));
+        if self.record.is_some() {
+            self.finish(Err(Failure::ClientGone(
+                "before the response was complete".into(),
+            )));
+        }
     }
 }

@@ -15,6 +15,7 @@ use std::sync::Arc;
 use std::time::{Duration, Instant};
 
 use bytes::Bytes;
+use hbone::wire::DisplayAddr;
 use http::{HeaderMap, HeaderName, StatusCode, header, request};
 use hyper::body::Frame;
 use l7_rules::attributes::{Progress, UpstreamSocket};
@@ -22,7 +23,7 @@ use l7_rules::telemetry::{EvaluatedOverrides, MetricOverrides};
 use metrics::{Counter, Histogram};
 use ops::metrics::{HandleCache, Metrics, namespace_of};
 use ops::workers::WorkerId;
-use proxy_core::telemetry::{DisplayAddr, ServiceName, WorkloadLabels};
+use proxy_core::telemetry::{ServiceName, WorkloadLabels};
 use tracing::Level;
 
 #[cfg(feature = "wasm")]
@@ -499,9 +500,7 @@ impl RequestRecord {
     }
 
     fn close(&mut self, result: Result<(), Failure>) {
-        if std::mem::replace(&mut self.finished, true) {
-            return;
-        }
+        self.finished = true;
         let (flag, error) = match (&self.flag_and_reason, &result) {
             (Some((flag, error)), _) => (*flag, Some(error.to_string())),
             (None, Err(failure)) => (failure.flag(), Some(failure.to_string())),
@@ -602,9 +601,11 @@ impl RequestRecord {
 
 impl Drop for RequestRecord {
     fn drop(&mut self) {
-        self.close(Err(Failure::ClientGone(
-            "before the response started".into(),
-        )));
+        if !self.finished {
+            self.close(Err(Failure::ClientGone(
+                "before the response started".into(),
+            )));
+        }
     }
 }
 

@@ -11,6 +11,7 @@ use tracing::field::{Field, Visit};
 
 use super::Format;
 
+#[derive(Default)]
 pub(super) struct Fields {
     format: Format,
     pub(super) message: String,
@@ -25,6 +26,15 @@ impl Fields {
             format,
             message: String::new(),
             pairs: String::with_capacity(count * 32),
+        }
+    }
+
+    /// Empties it for another event, and keeps as much memory as a usual one needs.
+    pub(super) fn reset(&mut self, format: Format) {
+        self.format = format;
+        for text in [&mut self.message, &mut self.pairs] {
+            text.clear();
+            text.shrink_to(4 << 10);
         }
     }
 
@@ -95,7 +105,8 @@ impl Visit for Fields {
 
     fn record_debug(&mut self, field: &Field, value: &dyn fmt::Debug) {
         if field.name() == "message" {
-            self.message = format!("{value:?}");
+            self.message.clear();
+            let _ = write!(self.message, "{value:?}");
             return;
         }
         self.name(field.name());

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Formats an event and its spans as one plain or JSON line.
 
+use std::cell::{Cell, RefCell};
 use std::fmt::Write as _;
 use std::hash::{DefaultHasher, Hash, Hasher as _};
 use std::sync::mpsc::SyncSender;
@@ -13,6 +14,13 @@ use tracing_subscriber::registry::LookupSpan;
 
 use super::fields::{Fields, is_deceptive, push_decimal, push_visible, quote};
 use super::{Format, Line, PREFORMATTED_TARGET, deferred};
+
+thread_local! {
+    /// The buffers of this thread's last event.
+    static SPARE_FIELDS: Cell<Fields> = Cell::default();
+    /// The second of this thread's last line, and its text.
+    static LAST_SECOND: RefCell<(Option<OffsetDateTime>, String)> = const { RefCell::new((None, String::new())) };
+}
 
 /// Sends each event to the writer as a line.
 pub(super) struct LineLayer {
@@ -50,7 +58,9 @@ where
 
     fn on_event(&self, event: &Event<'_>, context: Context<'_, S>) {
         let metadata = event.metadata();
-        let mut fields = Fields::new(self.format, metadata.fields().len());
+        // An exiting thread may have dropped its variables.
+        let mut fields = SPARE_FIELDS.try_with(Cell::take).unwrap_or_default();
+        fields.reset(self.format);
         event.record(&mut fields);
         let mut spans = Vec::new();
         if let Some(scope) = context.event_scope(event) {
@@ -67,15 +77,15 @@ where
             pairs: &fields.pairs,
             spans,
         };
-        if deferred::try_write_direct(|timestamp, lines| line.write(self.format, timestamp, lines))
+        if !deferred::try_write_direct(|timestamp, lines| line.write(self.format, timestamp, lines))
         {
-            return;
+            // The receiver lives as long as the process does.
+            let _ = self.lines.send(Line::Text {
+                text: line.format_now(self.format),
+                dedup_key: line.dedup_key(),
+            });
         }
-        // The receiver lives as long as the process does.
-        let _ = self.lines.send(Line::Text {
-            text: line.format_now(self.format),
-            dedup_key: line.dedup_key(),
-        });
+        let _ = SPARE_FIELDS.try_with(|spare| spare.set(fields));
     }
 }
 
@@ -197,8 +207,27 @@ fn level_name(level: Level) -> &'static str {
 }
 
 fn write_time(line: &mut String, timestamp: OffsetDateTime) {
+    let second = timestamp.replace_nanosecond(0).ok();
+    let cached = LAST_SECOND.try_with(|last| {
+        let (last_second, text) = &mut *last.borrow_mut();
+        if *last_second != second {
+            *last_second = second;
+            text.clear();
+            write_second(text, timestamp);
+        }
+        line.push_str(text);
+    });
+    if cached.is_err() {
+        write_second(line, timestamp);
+    }
+
+    push_decimal(line, timestamp.microsecond().into(), 6);
+    line.push('Z');
+}
+
+fn write_second(line: &mut String, timestamp: OffsetDateTime) {
     let (year, month, day) = timestamp.to_calendar_date();
-    let (hour, minute, second, micro) = timestamp.to_hms_micro();
+    let (hour, minute, second) = timestamp.to_hms();
     let mut push = |value: u32, width, separator| {
         push_decimal(line, value.into(), width);
         line.push(separator);
@@ -209,5 +238,26 @@ fn write_time(line: &mut String, timestamp: OffsetDateTime) {
     push(hour.into(), 2, ':');
     push(minute.into(), 2, ':');
     push(second.into(), 2, '.');
-    push(micro, 6, 'Z');
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_time_is_right_within_and_across_seconds() {
+        for (micros, expected) in [
+            (1, "1970-01-01T00:00:00.000001Z"),
+            (999_999, "1970-01-01T00:00:00.999999Z"),
+            (86_400_000_000, "1970-01-02T00:00:00.000000Z"),
+            (1_000_000, "1970-01-01T00:00:01.000000Z"),
+        ] {
+            let mut line = String::new();
+            write_time(
+                &mut line,
+                OffsetDateTime::UNIX_EPOCH + time::Duration::microseconds(micros),
+            );
+            assert_eq!(line, expected);
+        }
+    }
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Formatting of socket addresses for access logs.
+//! Formatting of socket addresses for headers and access logs.
 
 use std::fmt;
 use std::net::SocketAddr;
