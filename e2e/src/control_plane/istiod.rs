@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Runs Istio's istiod on loopback, in ambient mode and otherwise with its defaults.
+//! Runs Istio's istiod on loopback, in ambient mode.
 
 use std::path::Path;
 
@@ -29,6 +29,8 @@ impl ControlPlane {
                 ("POD_NAMESPACE", "istio-system"),
                 ("PILOT_ENABLE_AMBIENT", "true"),
             ])
+            // By default it refuses most of the clients that connect at once.
+            .env("PILOT_MAX_REQUESTS_PER_SECOND", "10000")
             // The cluster has no webhook configurations.
             .envs([
                 ("INJECT_ENABLED", "false"),
