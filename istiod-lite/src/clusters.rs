@@ -226,16 +226,24 @@ impl Controller {
             linkerd.discovery.set_synced();
         }
         ready.ready();
+
+        // The status writer would otherwise remove the conditions of this check at each start, and then add them again.
+        let published = Instant::now();
+        let mut rule_check = None;
+        self.check_rules(&mut rule_check, published);
         synced.notify_one();
-        self.follow(drain).await
+        self.follow(published, rule_check, drain).await
     }
 
     /// Publishes each change after the initial sync.
-    async fn follow(&mut self, drain: DrainSignal) -> Result<(), OutdatedStartup> {
-        let mut published = Instant::now();
+    async fn follow(
+        &mut self,
+        mut published: Instant,
+        mut rule_check: Option<RuleCheck>,
+        drain: DrainSignal,
+    ) -> Result<(), OutdatedStartup> {
         let mut periodic = tokio::time::interval(CHECK_INTERVAL);
         periodic.set_missed_tick_behavior(tokio::time::MissedTickBehavior::Delay);
-        let mut rule_check = None;
         let mut mixed_checked = None;
         loop {
             let batch = tokio::select! {

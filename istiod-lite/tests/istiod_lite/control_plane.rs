@@ -379,7 +379,15 @@ async fn policy_status_is_written_once() {
         .expect("the file")
         .modified()
         .expect("an mtime");
-    tokio::time::sleep(Duration::from_millis(200)).await;
+
+    // By the time a later policy has its status, the first one's has been read back.
+    let mut later = deny(&["80"]);
+    later["metadata"] = json!({"name": "later", "namespace": "shop", "uid": "p-2"});
+    server.put("later.json", &later);
+    let later_file = server
+        .manifests()
+        .join(".status/AuthorizationPolicy/shop/later/istiod-lite.json");
+    eventually(async || later_file.exists().then_some(())).await;
     assert_eq!(
         fs::metadata(&file)
             .expect("the file")
