@@ -84,6 +84,8 @@ struct Agent {
     parts: AgentParts,
     /// Kept open, so that the kernel cannot reuse a namespace's ID.
     netns: BTreeMap<String, Netns>,
+    /// By pod UID, the tasks that find the direction of UDP flows from before the capture.
+    udp_observers: BTreeMap<String, tokio::task::JoinHandle<()>>,
     members: Option<SetMembers>,
     pending_adds: Vec<PendingAdd>,
     pending_dels: Vec<PendingDel>,
@@ -120,6 +122,7 @@ pub(crate) async fn run(parts: AgentParts, drain: DrainSignal) {
     let mut agent = Agent {
         parts,
         netns: BTreeMap::new(),
+        udp_observers: BTreeMap::new(),
         members: None,
         pending_adds: Vec::new(),
         pending_dels: Vec::new(),
@@ -459,6 +462,7 @@ impl Agent {
 
     fn remove_sandbox(&mut self, sandbox: &Sandbox) {
         self.netns.remove(&sandbox.uid);
+        self.udp_observers.remove(&sandbox.uid);
         self.parts.state.sandbox_removed(&sandbox.uid);
         if let Err(error) = self.parts.checkpoints.remove(&sandbox.uid) {
             warn!(%error, "failed to remove pod checkpoint");

@@ -12,5 +12,6 @@ pub mod plan;
 pub mod probes;
 pub mod program;
 pub mod routes;
+pub(crate) mod udp_direction;
 
 pub use nftables::{self, model};

@@ -125,6 +125,11 @@ pub const UDP_DELIVERED_MARK: Mark = Mark {
     value: 0x53b,
     mask: 0xfff,
 };
+/// The connection mark of a flow that has had such a datagram.
+pub const UDP_TUNNELLED_FLOW: Mark = Mark {
+    value: 0x8000,
+    mask: 0xc000,
+};
 
 #[cfg(test)]
 mod tests {

@@ -22,6 +22,16 @@ pub fn udp_sockets() -> io::Result<Vec<SocketAddr>> {
     Ok(local_addresses(&read("udp")?, None))
 }
 
+/// The local and the remote address of each connected UDP socket.
+pub fn udp_connections() -> io::Result<Vec<[SocketAddr; 2]>> {
+    let table = read("udp")?;
+    let sockets = table.lines().filter_map(|line| {
+        let mut addresses = line.split_whitespace().skip(1).map(parse_address);
+        Some([addresses.next()??, addresses.next()??])
+    });
+    Ok(sockets.filter(|[_, remote]| remote.port() != 0).collect())
+}
+
 /// The tables of both address families.
 fn read(kind: &str) -> io::Result<String> {
     let read = |family| std::fs::read_to_string(format!("/proc/thread-self/net/{kind}{family}"));

@@ -211,6 +211,8 @@ struct ServiceDump<'a> {
     cidr_vips: &'a [NetworkCidr],
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     load_balancer_ips: &'a [std::net::IpAddr],
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    withdrawn_addresses: &'a [std::net::IpAddr],
     ports: &'a Ports,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     subject_alt_names: Vec<String>,
@@ -244,6 +246,7 @@ impl<'a> ServiceDump<'a> {
             },
             cidr_vips: &service.cidr_vips,
             load_balancer_ips: service.balancer_addresses(),
+            withdrawn_addresses: &service.withdrawn_addresses,
             ports: &service.ports,
             subject_alt_names: strings(&service.subject_alt_names),
             weighted_waypoints: &service.weighted_waypoints,

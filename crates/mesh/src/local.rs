@@ -279,6 +279,7 @@ fn service(entry: ServiceEntry, location: &EntryLocation) -> Result<Service, Loc
         cluster_waypoints: None,
         member_of: None,
         balancer: None,
+        withdrawn_addresses: Box::default(),
         load_balancer: entry.load_balancer,
         ip_families: entry.ip_families,
         canonical: entry.canonical,

@@ -43,6 +43,8 @@ pub struct Service {
     /// The host of a headless Service, if this stands for one of its endpoints on another network.
     pub member_of: Option<Box<str>>,
     pub balancer: Option<Box<Balancer>>,
+    /// The addresses in its EndpointSlices whose pods took UDP in tunnels and are gone.
+    pub withdrawn_addresses: Box<[IpAddr]>,
     /// How an endpoint is chosen.
     pub load_balancer: LoadBalancer,
     /// The IP families that its endpoints may use.
@@ -106,6 +108,7 @@ impl Service {
             cluster_waypoints: None,
             member_of: None,
             balancer: None,
+            withdrawn_addresses: Box::default(),
             load_balancer: LoadBalancer::default(),
             ip_families: IpFamilies::Automatic,
             canonical: false,

@@ -498,6 +498,11 @@ impl Store {
         if existing.is_some_and(|existing| **existing == service) {
             return;
         }
+        if let Some(existing) = existing {
+            self.withdrawn.service_removed(existing);
+        }
+        self.withdrawn.service_added(&service);
+
         self.interner.intern(&mut service.namespace);
         self.interner.intern(&mut service.hostname);
         for vip in &mut service.vips {
@@ -517,6 +522,7 @@ impl Store {
             && !hostname.contains('/')
             && let Some(service) = self.services.remove(namespace, hostname)
         {
+            self.withdrawn.service_removed(&service);
             pending.services.push(service.key());
         }
     }

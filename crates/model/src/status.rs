@@ -22,12 +22,15 @@ pub(crate) const LOADED: &str = "culvert.io/Loaded";
 pub(crate) const MACHINE_HEALTHY: &str = "culvert.io/Healthy";
 pub(crate) const OVER_BUDGET: &str = "culvert.io/OverBudget";
 pub(crate) const PROXY_REJECTED: &str = "culvert.io/ProxyRejected";
+/// Its message is a list of addresses, which the control plane reads back.
+pub(crate) const UDP_TUNNEL_REQUIRED: &str = "culvert.io/UdpTunnelRequired";
 pub(crate) const UNKNOWN_FIELDS: &str = "culvert.io/UnknownFields";
 pub(crate) const ZTUNNEL_ACCEPTED: &str = "ZtunnelAccepted";
 pub(crate) const CANARY_UNUSED: &str = ". The canary waypoint receives no traffic";
 
 /// The condition types that this controller owns. It never changes other types.
-pub(crate) const OWNED_TYPES: [&str; 14] = [
+pub(crate) const OWNED_TYPES: [&str; 15] = [
+    UDP_TUNNEL_REQUIRED,
     INEFFECTIVE,
     MACHINE_HEALTHY,
     OVER_BUDGET,

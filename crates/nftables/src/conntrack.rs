@@ -68,17 +68,29 @@ pub struct Tuple {
     pub destination: SocketAddr,
 }
 
+impl Tuple {
+    #[must_use]
+    pub fn reversed(self) -> Self {
+        Self {
+            source: self.destination,
+            destination: self.source,
+        }
+    }
+}
+
 /// A tracked UDP flow. Under NAT, one direction is not the reverse of the other.
 #[derive(Debug, Clone, Copy)]
 pub struct UdpFlow {
     pub original: Tuple,
     pub reply: Tuple,
+    pub mark: u32,
 }
 
 /// The tracked UDP flows that `select` maps to a value. It also gets each entry's bytes.
 pub fn udp_flows<T>(select: impl Fn(UdpFlow, &[u8]) -> Option<T>) -> io::Result<Vec<T>> {
     const TUPLE_ORIG: u16 = 1;
     const TUPLE_REPLY: u16 = 2;
+    const MARK: u16 = 8;
 
     let mut socket = NetlinkSocket::new();
     let dump = Request {
@@ -92,7 +104,17 @@ pub fn udp_flows<T>(select: impl Fn(UdpFlow, &[u8]) -> Option<T>) -> io::Result<
         if let Some(original) = udp_tuple(entry, TUPLE_ORIG)
             && let Some(reply) = udp_tuple(entry, TUPLE_REPLY)
         {
-            selected.extend(select(UdpFlow { original, reply }, entry));
+            let mark = attribute(&entry[HEADER..], MARK)
+                .and_then(|bytes| bytes.try_into().ok())
+                .map_or(0, u32::from_be_bytes);
+            selected.extend(select(
+                UdpFlow {
+                    original,
+                    reply,
+                    mark,
+                },
+                entry,
+            ));
         }
     }
     Ok(selected)

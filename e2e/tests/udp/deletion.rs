@@ -2,13 +2,15 @@
 //! Flows whose server is deleted.
 
 use std::net::SocketAddr;
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
 
 use anyhow::ensure;
-use e2e::handle::{HANG_TIMEOUT, eventually};
+use e2e::handle::{HANG_TIMEOUT, Lab, SharedLab, eventually};
 use e2e::harness::ingress::Ingress;
 use e2e::topology::Node;
 
-use super::{CLIENT, PORT, lab, pod, send, start_member};
+use super::{CLIENT, PORT, SERVER, lab, manifest, pod, ready, send, socket_of, start_member};
 
 #[test]
 fn the_address_of_a_deleted_pod_gets_no_plaintext() {
@@ -58,42 +60,79 @@ metadata: {name: stale, namespace: voice}
 spec: {parentRefs: [{name: stale}], rules: [{backendRefs: [{name: stale, port: 5060}]}]}
 ";
 
+static RESTARTED: SharedLab =
+    SharedLab::with_manifest("udp-restart", env!("CARGO_BIN_EXE_e2e"), manifest);
+
 #[test]
-fn a_slice_that_lists_a_deleted_pod_leads_only_to_its_live_endpoint() {
-    let deleted = start_member("listed", Node::B).ip();
-    lab()
-        .apply(&pod(
-            "voice",
-            "remaining",
-            Node::B,
-            "istio.io/dataplane-mode: none",
-        ))
-        .unwrap();
-    lab().wait_ready("voice/remaining").unwrap();
-    let live = lab().v4("voice/remaining", PORT).unwrap().ip();
-    lab()
-        .apply(
-            &STALE
-                .replace("DELETED", &deleted.to_string())
-                .replace("LIVE", &live.to_string()),
-        )
-        .unwrap();
-    let ingress = Ingress::wait(lab(), "voice", "stale").unwrap();
+fn deleted_pods_get_no_plaintext_before_or_after_a_restart() {
+    let lab = ready(&RESTARTED);
+    lab.apply(&pod("voice", "listed", Node::B, "")).unwrap();
+    lab.apply(&pod(
+        "voice",
+        "remaining",
+        Node::B,
+        "istio.io/dataplane-mode: none",
+    ))
+    .unwrap();
+    lab.wait_for_udp_member("voice/listed").unwrap();
+    lab.wait_ready("voice/remaining").unwrap();
+    let address = |pod| lab.v4(pod, PORT).unwrap().ip().to_string();
+    lab.apply(
+        &STALE
+            .replace("DELETED", &address("voice/listed"))
+            .replace("LIVE", &address("voice/remaining")),
+    )
+    .unwrap();
+    let ingress = Ingress::wait(lab, "voice", "stale").unwrap();
 
-    lab().delete("pod", "voice/listed").unwrap();
-    lab().wait_for_no_workload(Node::A, "voice/listed").unwrap();
+    // No slice lists this server, and it never replies.
+    let silent = socket_of(lab, SERVER, "0.0.0.0:514");
+    let unlisted = lab.v4(SERVER, 514).unwrap();
+    let sender = socket_of(lab, CLIENT, "0.0.0.0:0");
+    sender.send_to(b"log", unlisted).unwrap();
+    silent.recv(&mut [0; 8]).unwrap();
+    drop(silent);
 
-    // Each flow has a new source port, so half of them would pick the deleted pod.
+    // The client's sending also keeps its flow tracked.
+    let (stop, stopped) = mpsc::channel::<()>();
+    std::thread::spawn(move || {
+        while stopped.recv_timeout(Duration::from_millis(200)) == Err(RecvTimeoutError::Timeout) {
+            _ = sender.send_to(b"secret-log", unlisted);
+        }
+    });
+
+    for pod in ["voice/listed", SERVER] {
+        lab.delete("pod", pod).unwrap();
+        lab.wait_for_no_workload(Node::A, pod).unwrap();
+    }
+    reach_only_the_live_endpoint(lab, &ingress).unwrap();
+
+    let restart = || {
+        for process in ["istiod-lite", "ztunnel-a", &ingress.pod] {
+            lab.kill(process)?;
+        }
+        reach_only_the_live_endpoint(lab, &ingress)
+    };
+    let ((), traffic) = lab
+        .capture_during(Node::A, Some("secret-log"), restart)
+        .unwrap();
+    drop(stop);
+    assert!(traffic.with_marker().next().is_none(), "{traffic:?}");
+}
+
+/// Each flow has a new source port, so half of them would pick the deleted pod.
+fn reach_only_the_live_endpoint(lab: &Lab, ingress: &Ingress) -> anyhow::Result<()> {
     for (client, address) in [
         (CLIENT, [10, 96, 0, 79].into()),
         ("external", ingress.address),
     ] {
+        let target = SocketAddr::new(address, 5060).to_string();
         eventually(
             "20 flows in a row reach the live endpoint",
             HANG_TIMEOUT,
             || {
                 for _ in 0..20 {
-                    let report = send(client, SocketAddr::new(address, 5060), &["--attempts=2"]);
+                    let report = lab.traffic(client, &["datagrams", &target, "--attempts=2"])?;
                     ensure!(
                         report
                             .response
@@ -104,7 +143,7 @@ fn a_slice_that_lists_a_deleted_pod_leads_only_to_its_live_endpoint() {
                 }
                 Ok(())
             },
-        )
-        .unwrap();
+        )?;
     }
+    Ok(())
 }

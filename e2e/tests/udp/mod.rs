@@ -193,8 +193,12 @@ fn datagrams_keep_their_boundaries_and_their_source_in_a_tunnel() {
 }
 
 fn socket_in(pod: &str, address: &str) -> UdpSocket {
-    let pid = lab().state().read_record().unwrap().pid;
-    let path = lab().state().netns(&pod.parse().unwrap());
+    socket_of(lab(), pod, address)
+}
+
+fn socket_of(lab: &Lab, pod: &str, address: &str) -> UdpSocket {
+    let pid = lab.state().read_record().unwrap().pid;
+    let path = lab.state().netns(&pod.parse().unwrap());
     let netns = Netns::open(format!("/proc/{pid}/root{}", path.display())).unwrap();
     let bind = || {
         let socket = UdpSocket::bind(address)?;

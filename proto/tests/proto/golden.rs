@@ -182,6 +182,7 @@ fn workload_service() {
             exposed: true,
             cluster_waypoints: None,
             balancer: None,
+            withdrawn_addresses: Vec::new(),
             member_of: String::new(),
             name: text("n"),
             namespace: text("s"),

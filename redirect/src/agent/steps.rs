@@ -4,6 +4,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use capture::Netns;
 use cluster::{Kind, ObjectKey};
 use tracing::{debug, error, info, warn};
 
@@ -15,6 +16,7 @@ use crate::agent::state::{
 use crate::rules::plan::{CaptureScope, Dns, PodOptions, Udp, pod_plan, reduced_plan};
 use crate::rules::program;
 use crate::rules::program::ProgramOutcome;
+use crate::rules::udp_direction::{self, Directions};
 
 /// How long annotation writes are suspended after the API server was unreachable.
 const API_OUTAGE_BACKOFF: Duration = Duration::from_secs(5);
@@ -34,15 +36,17 @@ impl Agent {
         if !self.checkpoint_captured(sandbox, true) {
             return;
         }
+
+        // Policies must not apply to a flow before its direction is known.
+        if options.udp == Udp::Captured
+            && let Some(observer) = self.udp_observers.remove(uid)
+        {
+            _ = observer.await;
+        }
+        self.record_udp_directions(uid, netns.clone()).await;
+
         let plan = pod_plan(&options);
-        let host = self.parts.host.netns.clone();
-        let capture = move || {
-            if let Err(error) = program::adopt_udp_flows(&netns, &host) {
-                warn!(%error, "in UDP flows from before the capture, the next sender counts as the client");
-            }
-            program::apply(&netns, &plan)
-        };
-        match blocking(capture).await {
+        match blocking(move || program::apply(&netns, &plan)).await {
             Ok(outcome) => {
                 let origin = match &outcome {
                     ProgramOutcome::Installed => RuleOrigin::New,
@@ -60,6 +64,29 @@ impl Agent {
                 self.fail_add(uid, &format!("capturing the pod: {cause}"));
             }
         }
+    }
+
+    async fn record_udp_directions(&mut self, uid: &str, pod: Netns) {
+        let host = self.parts.host.netns.clone();
+        let copy = {
+            let pod = pod.clone();
+            let host = host.clone();
+            move || udp_direction::copy_from_node(&pod, &host)
+        };
+        let report = |error| warn!(%error, "in UDP flows from before the capture, the next sender counts as the client");
+        match blocking(copy).await {
+            Ok(Directions::Unknown) => {}
+            Ok(Directions::Known) => return,
+            Err(error) => return report(error),
+        }
+
+        let observer = tokio::spawn(async move {
+            tokio::time::sleep(udp_direction::OBSERVATION_TIME).await;
+            blocking(move || udp_direction::infer(&pod, &host))
+                .await
+                .unwrap_or_else(report);
+        });
+        self.udp_observers.insert(uid.to_owned(), observer);
     }
 
     pub(super) async fn check_dns_listener(&mut self, sandbox: &Sandbox) {

@@ -5,17 +5,15 @@
 //! be redirected mid-stream and get reset. NAT applies only to the first packet of a tracked connection, so creating an
 //! entry for each open connection before the redirect rules exempts it. Works in the calling thread's network
 //! namespace. Blocking.
-//!
-//! An older UDP flow is captured, but its next sender would count as its client. Its entry is copied from the node's table.
 
-use std::collections::{BTreeSet, HashSet};
+use std::collections::HashSet;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 use capture::socket_table::parse_address;
 use netlink_bindings::utils::{finalize_nested_header, push_header, push_nested_header};
 use netlink_socket2::NetlinkSocket;
-use nftables::conntrack::{Operation, Request, Tuple, udp_flows};
+use nftables::conntrack::{Operation, Request, Tuple};
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConntrackError {
@@ -59,30 +57,28 @@ pub(crate) fn adopt() -> Result<usize, ConntrackError> {
     Ok(open.len())
 }
 
-/// The UDP flows of a pod, from client to server and with the addresses that the pod sees. Runs in the node's namespace.
-pub(crate) fn udp_flows_of(pod: &BTreeSet<IpAddr>) -> io::Result<Vec<Tuple>> {
-    let is_pod = |end: SocketAddr| !end.ip().is_loopback() && pod.contains(&end.ip());
-    udp_flows(|flow, _| {
-        if is_pod(flow.original.source) {
-            // With an entry, later queries would bypass DNS capture.
-            return (flow.original.destination.port() != 53).then_some(flow.original);
-        }
-        is_pod(flow.reply.source).then_some(Tuple {
-            source: flow.reply.destination,
-            destination: flow.reply.source,
-        })
-    })
-}
-
 /// Creates an entry for each of these UDP flows that has none.
 pub(crate) fn adopt_udp(flows: &[Tuple]) -> io::Result<()> {
     let mut socket = NetlinkSocket::new();
-    for &flow in flows {
-        let mut payload = entry(UDP, flow);
-        put(&mut payload, CTA_TIMEOUT, &UDP_TIMEOUT_SECS.to_be_bytes());
-        create(&mut socket, payload)?;
+    flows
+        .iter()
+        .try_for_each(|flow| track_udp(&mut socket, *flow))
+}
+
+/// Also replaces the entries that exist, in either direction.
+pub(crate) fn replace_udp(flows: &[Tuple]) -> io::Result<()> {
+    let mut socket = NetlinkSocket::new();
+    for flow in flows {
+        let _had_none = delete(UDP, flow.source, flow.destination).send(&mut socket);
+        track_udp(&mut socket, *flow)?;
     }
     Ok(())
+}
+
+fn track_udp(socket: &mut NetlinkSocket, flow: Tuple) -> io::Result<()> {
+    let mut payload = entry(UDP, flow);
+    put(&mut payload, CTA_TIMEOUT, &UDP_TIMEOUT_SECS.to_be_bytes());
+    create(socket, payload).map(drop)
 }
 
 /// Deletes the entries of connections that closed before they were tracked. No packet would end such an entry, so the
@@ -94,7 +90,7 @@ fn untrack_closed(socket: &mut NetlinkSocket, adopted: &[Connection], open: &[Co
         .filter(|connection| !open.contains(connection))
     {
         // Best effort: the entry may be gone already, and otherwise it expires.
-        let _ = delete(connection).send(socket);
+        let _ = delete(TCP, connection.local, connection.remote).send(socket);
     }
 }
 
@@ -170,15 +166,9 @@ fn create(socket: &mut NetlinkSocket, payload: Vec<u8>) -> io::Result<TrackOutco
     }
 }
 
-fn delete(connection: &Connection) -> Request {
-    let mut payload = header(connection.local);
-    tuple(
-        &mut payload,
-        CTA_TUPLE_ORIG,
-        TCP,
-        connection.local,
-        connection.remote,
-    );
+fn delete(protocol: u8, source: SocketAddr, destination: SocketAddr) -> Request {
+    let mut payload = header(source);
+    tuple(&mut payload, CTA_TUPLE_ORIG, protocol, source, destination);
     Request {
         operation: Operation::Delete,
         payload,

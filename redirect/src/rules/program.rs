@@ -86,21 +86,6 @@ pub fn apply(netns: &Netns, plan: &PodPlan) -> Result<ProgramOutcome, ProgramErr
     })
 }
 
-/// Before a running pod's first capture, records which end of each of its UDP flows is the client. Its sockets do not tell, and the pod may
-/// opt in to UDP capture at any later time.
-pub(crate) fn adopt_udp_flows(pod: &Netns, host: &Netns) -> Result<(), ProgramError> {
-    let may_have_flows = in_netns(pod, || {
-        Ok(listeners::has_other_udp()? && nftables::existing(&[NAT_TABLE])?.is_empty())
-    })?;
-    if !may_have_flows {
-        return Ok(());
-    }
-
-    let addresses = pod.addresses()?;
-    let flows = in_netns(host, move || Ok(conntrack::udp_flows_of(&addresses)?))?;
-    in_netns(pod, move || Ok(conntrack::adopt_udp(&flows)?))
-}
-
 /// Enables conntrack and tracks the open connections before the redirect rules are installed.
 fn track_open_connections(plan: &PodPlan) -> Result<(), ProgramError> {
     let tracking: Vec<_> = plan
@@ -295,7 +280,7 @@ fn sync_probe_sets(families: Families, members: &SetMembers) -> Result<SyncOutco
     Ok(changed)
 }
 
-fn in_netns<T: Send + 'static>(
+pub(super) fn in_netns<T: Send + 'static>(
     netns: &Netns,
     work: impl FnOnce() -> Result<T, ProgramError> + Send + 'static,
 ) -> Result<T, ProgramError> {

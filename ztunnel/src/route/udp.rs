@@ -105,7 +105,7 @@ impl UdpInput<'_> {
         let has_lost_endpoint = || {
             !live.is_empty() && (self.was_tunnelled)(destination) && !live.iter().any(has_opted_out)
         };
-        if !deleted.is_empty() || has_lost_endpoint() {
+        if !deleted.is_empty() || !service.withdrawn_addresses.is_empty() || has_lost_endpoint() {
             let picked = udp::pick(live, service, source, self.client)
                 .ok_or(RouteError::DeletedUdpServer(destination))?;
             route.workload = Some(Arc::clone(picked.workload));
@@ -129,7 +129,7 @@ impl UdpInput<'_> {
         Ok(route)
     }
 
-    /// The store knows such an address only while it is listed, and not after a restart. The client's history covers the rest.
+    /// The store knows such an address only while it is listed. The client's history covers the rest.
     fn is_deleted_pod(&self, store: &Store, ip: IpAddr, owner: Option<&Workload>) -> bool {
         let is_live = |owner: &Workload| {
             owner.udp_tunnel || owner.status == HealthStatus::Healthy && !owner.is_declared()

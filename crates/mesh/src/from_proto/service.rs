@@ -44,6 +44,11 @@ fn convert(wire: wire::Service) -> Result<Service, FieldError> {
             .cluster_waypoints
             .map(|wire| Box::new(cluster_waypoints(*wire))),
         balancer: wire.balancer.map(balancer).transpose()?.map(Box::new),
+        withdrawn_addresses: wire
+            .withdrawn_addresses
+            .iter()
+            .map(|bytes| ip("withdrawn_addresses", bytes))
+            .collect::<Result<_, _>>()?,
         member_of: Some(wire.member_of)
             .filter(|host| !host.is_empty())
             .map(Into::into),

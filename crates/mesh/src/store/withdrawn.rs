@@ -3,6 +3,7 @@
 //!
 //! A terminating pod leaves the mesh before its address is removed, and an EndpointSlice may list it for longer. It
 //! would then look like an endpoint outside the mesh, and a flow that has no handshake would go on in plaintext.
+//! The control plane reports the pods that left before this process started.
 
 use std::collections::VecDeque;
 use std::net::IpAddr;
@@ -11,6 +12,7 @@ use std::sync::Arc;
 use foldhash::HashMap;
 
 use super::workloads::WorkloadIndex;
+use crate::service::Service;
 use crate::workload::{HealthStatus, Workload};
 
 /// Beyond it, the oldest is forgotten.
@@ -24,9 +26,26 @@ pub(super) struct WithdrawnAddresses {
     listed: HashMap<IpAddr, usize>,
     /// Those that have lost their last listing. It returns if a Service or its slice is recreated.
     unlisted: VecDeque<IpAddr>,
+    /// How many services report each address.
+    reported: HashMap<IpAddr, usize>,
 }
 
 impl WithdrawnAddresses {
+    pub(super) fn service_added(&mut self, service: &Service) {
+        for ip in &service.withdrawn_addresses {
+            *self.reported.entry(*ip).or_default() += 1;
+        }
+    }
+
+    /// Also for a service that is replaced.
+    pub(super) fn service_removed(&mut self, service: &Service) {
+        for ip in &service.withdrawn_addresses {
+            if let Some(count @ 2..) = self.reported.remove(ip) {
+                self.reported.insert(*ip, count - 1);
+            }
+        }
+    }
+
     pub(super) fn workload_added(&mut self, workload: &Workload) {
         if workload.is_declared() {
             for ip in workload.addresses.iter() {
@@ -73,7 +92,8 @@ impl WithdrawnAddresses {
     }
 
     pub(super) fn contains(&self, ip: IpAddr) -> bool {
-        self.pods.contains_key(&ip) && !self.unlisted.contains(&ip)
+        self.reported.contains_key(&ip)
+            || self.pods.contains_key(&ip) && !self.unlisted.contains(&ip)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = IpAddr> {

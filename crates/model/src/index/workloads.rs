@@ -13,6 +13,7 @@ pub(crate) mod service;
 pub(crate) mod service_entry;
 mod size;
 pub(crate) mod slice;
+mod udp_endpoints;
 mod udp_label;
 pub(crate) mod workload_entry;
 

@@ -15,7 +15,7 @@ use std::net::{IpAddr, Ipv6Addr};
 use capture::contract::{
     CONNECTION_MARK, Mark, PACKET_MARK, UDP_CAPTURED_MARK, UDP_DELIVERED_MARK,
     UDP_NETWORK_REPLY_PORT, UDP_OUTBOUND_PORT, UDP_PASSED_MARK, UDP_PASSED_REPLY_MARK,
-    UDP_PLAINTEXT_PORT, UDP_PLAINTEXT_REPLY_PORT, UDP_REPLY_PORT, UDP_TABLE,
+    UDP_PLAINTEXT_PORT, UDP_PLAINTEXT_REPLY_PORT, UDP_REPLY_PORT, UDP_TABLE, UDP_TUNNELLED_FLOW,
 };
 use ipnet::IpNet;
 
@@ -27,16 +27,13 @@ use crate::rules::model::{
 // The states of a flow, in bits of the connection's mark that the TCP rules do not read.
 const PASSED: Mark = Mark {
     value: 0,
-    mask: 0xc000,
+    ..TUNNELLED
 };
 const UNDECIDED: Mark = Mark {
     value: 0x4000,
     ..PASSED
 };
-const TUNNELLED: Mark = Mark {
-    value: 0x8000,
-    ..PASSED
-};
+const TUNNELLED: Mark = UDP_TUNNELLED_FLOW;
 /// Its client's datagrams are not captured, such as ztunnel's own or forwarded ones. So neither are the replies.
 const EXEMPT: Mark = Mark {
     value: 0xc000,

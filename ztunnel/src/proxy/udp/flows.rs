@@ -400,6 +400,14 @@ impl Entry {
         Ok(())
     }
 
+    /// Notes in the kernel that the application's flow has a tunnel, even if it never gets a reply. The note outlasts a crash.
+    pub(super) fn mark_tunnelled(&self) {
+        if self.replies.is_none() {
+            self.flows
+                .mark_tunnelled(Envelope::new(self.ends.local, self.ends.remote));
+        }
+    }
+
     /// Sends an empty reply in plaintext, on which the ztunnel of a client that only listens opens the flow's tunnel.
     pub(super) fn prompt_client(&self) {
         let reply = Envelope::new(self.ends.local, self.ends.remote);

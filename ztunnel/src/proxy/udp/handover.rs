@@ -80,6 +80,11 @@ pub(super) async fn run(
     }
 
     let tunnelled = &dispatcher.flows.tunnelled;
+    if list.tunnelled.is_empty()
+        && let Err(error) = tunnelled.recover(dispatcher.pod.netns.clone()).await
+    {
+        warn!(pod = %dispatcher.pod.info, %error, "failed to read which UDP flows were tunnelled before");
+    }
     for address in list.tunnelled.iter().filter_map(|text| text.parse().ok()) {
         tunnelled.record(address);
     }

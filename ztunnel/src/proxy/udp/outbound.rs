@@ -310,6 +310,7 @@ impl<'a> OutboundFlow<'a> {
                 .pool(pod.home)
                 .open(&key, &PodDialer(pod, pod.home), request)
                 .await?;
+            entry.mark_tunnelled();
             Ok(stream)
         };
 

@@ -2,9 +2,13 @@
 //! The addresses to which a pod has tunnelled UDP. A client keeps sending after such a pod or Service is deleted, and its datagrams
 //! would then leave in plaintext, as for any unknown address.
 
+use std::io;
 use std::net::SocketAddr;
 
+use capture::Netns;
+use capture::contract::UDP_TUNNELLED_FLOW;
 use foldhash::HashMap;
+use nftables::conntrack::udp_flows;
 use parking_lot::Mutex;
 use tokio::time::Instant;
 
@@ -32,6 +36,20 @@ impl TunnelledAddresses {
         {
             last_used.remove(&oldest);
         }
+    }
+
+    /// Adds the destinations of a process that has crashed, from the pod's connection tracking.
+    pub(super) async fn recover(&self, netns: Netns) -> io::Result<()> {
+        let read = || {
+            udp_flows(|flow, _| {
+                (flow.mark & UDP_TUNNELLED_FLOW.mask == UDP_TUNNELLED_FLOW.value)
+                    .then_some(flow.original.destination)
+            })
+        };
+        for address in tokio::task::spawn_blocking(move || netns.enter(read)?).await?? {
+            self.record(address);
+        }
+        Ok(())
     }
 
     pub(super) fn recent(&self) -> Vec<SocketAddr> {

@@ -158,3 +158,22 @@ fn the_node_does_not_pick_for_a_client_that_has_lost_its_endpoint() {
         assert_eq!(target.unwrap(), expected);
     }
 }
+
+#[test]
+fn an_address_that_the_control_plane_withdraws_gets_no_plaintext() {
+    let current = service(SERVICE, "10.96.0.1", &[(53, 5353)]);
+    let mut stale = current.clone();
+    stale.withdrawn_addresses = [[10, 0, 0, 2].into()].into();
+    let targets =
+        |mesh: &Mesh| ["10.96.0.1:53", "10.0.0.2:5353"].map(|to| plaintext_target(mesh, to, &[]));
+
+    let mut mesh = Mesh::new([listed("10.0.0.2")]).with(stale);
+    assert_eq!(targets(&mesh), [None, None]);
+    mesh.0.upsert_workload(listed("192.0.2.7"));
+    assert_eq!(targets(&mesh), [Some("192.0.2.7:5353".into()), None]);
+    mesh.0.upsert_service(current);
+    assert_eq!(
+        targets(&mesh),
+        [Some("10.96.0.1:53".into()), Some("10.0.0.2:5353".into())]
+    );
+}

@@ -9,6 +9,7 @@ use kinds::{Kind, ObjectKey};
 
 use super::binding::bind_service;
 use super::networks::{add_sans, remote_identities};
+use super::udp_endpoints::TunnelledEndpoints;
 use super::workload_entry::has_workload;
 use crate::finding::Code;
 use crate::index::budget::Charges;
@@ -227,6 +228,12 @@ impl Derivation for ServiceResources {
             remote_identities(state, &name.namespace, &model.selector),
         );
         message.balancer = balancer(state, model);
+        let tunnelled = TunnelledEndpoints::of(state, name, model);
+        message.withdrawn_addresses = tunnelled
+            .withdrawn
+            .iter()
+            .map(|ip| octets(*ip).to_vec())
+            .collect();
         let split_horizon = add_remote_members(state, name, model, &mut message);
 
         let parent = ParentKey::Service(name.clone());
@@ -258,7 +265,7 @@ impl Derivation for ServiceResources {
             resources,
             charges,
             problems: shared_cluster_ips(state, name, &model.vips),
-            ..Derived::from_conditions(bound)
+            ..Derived::from_conditions(bound.into_iter().chain(tunnelled.condition()))
         })
     }
 }

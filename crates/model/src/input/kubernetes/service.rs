@@ -13,6 +13,7 @@ use proto::workload::{AppProtocol, IpFamilies};
 
 use crate::input::waypoint::{Bypass, Canary, IngressUse, WaypointChoice, parse_ingress_use};
 use crate::object::{Labels, Parsed, Problem, annotation, created};
+use crate::status::UDP_TUNNEL_REQUIRED;
 use crate::wellknown;
 
 /// The parts of a Service that the mesh needs.
@@ -26,6 +27,8 @@ pub(crate) struct Service {
     pub vips: Vec<IpAddr>,
     /// The addresses of its load balancer that nodes translate themselves.
     pub balancer_addresses: Vec<IpAddr>,
+    /// The endpoint addresses that its status records as taking UDP only in tunnels.
+    pub tunnelled_addresses: Vec<IpAddr>,
     /// A manifest that has no address yet is not headless.
     pub is_headless: bool,
     /// Its ports, in order.
@@ -158,6 +161,18 @@ pub(crate) enum Membership {
     All,
 }
 
+fn tunnelled_addresses(service: &core::Service) -> Vec<IpAddr> {
+    let conditions = service
+        .status
+        .iter()
+        .flat_map(|status| status.conditions.iter().flatten());
+    conditions
+        .filter(|condition| condition.type_ == UDP_TUNNEL_REQUIRED)
+        .flat_map(|condition| condition.message.split(", "))
+        .filter_map(|address| address.parse().ok())
+        .collect()
+}
+
 fn balancer_addresses(service: &core::Service) -> Vec<IpAddr> {
     const SOURCE_RANGES: &str = "service.beta.kubernetes.io/load-balancer-source-ranges";
 
@@ -197,6 +212,7 @@ pub(crate) fn parse(service: &core::Service) -> Option<Parsed<Service>> {
         selector: spec.selector.clone().unwrap_or_default(),
         vips,
         balancer_addresses: balancer_addresses(service),
+        tunnelled_addresses: tunnelled_addresses(service),
         is_headless: spec.cluster_ip.as_deref() == Some("None"),
         udp_ports: ports
             .iter()

@@ -18,6 +18,8 @@ pub(crate) struct Slice {
     /// Name and number of each TCP port.
     pub ports: Vec<(String, u16)>,
     pub udp_ports: Vec<(String, u16)>,
+    /// The addresses of all endpoints, if it has UDP ports and Kubernetes does not keep it in step with the pods.
+    pub static_udp_addresses: Vec<IpAddr>,
     /// The pods that the slice references. They are published as pod workloads.
     pub pods: Vec<PodRef>,
     /// Endpoints that are known by address only.
@@ -110,11 +112,26 @@ pub(crate) fn parse(slice: &discovery::EndpointSlice) -> Option<Parsed<Slice>> {
         service: service.to_owned(),
         ports: ports(slice, "TCP"),
         udp_ports: ports(slice, "UDP"),
+        static_udp_addresses: static_udp_addresses(slice),
         pods,
         endpoints,
         details: BTreeMap::new(),
     };
     Some(Parsed { value, problems })
+}
+
+fn static_udp_addresses(slice: &discovery::EndpointSlice) -> Vec<IpAddr> {
+    let manager = label(&slice.metadata, "endpointslice.kubernetes.io/managed-by");
+    if manager == Some("endpointslice-controller.k8s.io") || ports(slice, "UDP").is_empty() {
+        return Vec::new();
+    }
+    let addresses = slice
+        .endpoints
+        .iter()
+        .flat_map(|endpoint| &endpoint.addresses);
+    addresses
+        .filter_map(|address| address.parse().ok())
+        .collect()
 }
 
 pub(crate) fn details(slice: &discovery::EndpointSlice) -> BTreeMap<IpAddr, Details> {

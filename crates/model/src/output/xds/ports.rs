@@ -256,6 +256,7 @@ mod tests {
     #[test]
     fn slice_ports_are_matched_to_service_ports_by_name() {
         let slice = Slice {
+            static_udp_addresses: Vec::new(),
             udp_ports: Vec::new(),
             service: "s".into(),
             ports: vec![("a".into(), 8080), ("b".into(), 8081)],
