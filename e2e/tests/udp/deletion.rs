@@ -2,15 +2,15 @@
 //! Flows whose server is deleted.
 
 use std::net::SocketAddr;
-use std::sync::mpsc::{self, RecvTimeoutError};
-use std::time::Duration;
 
 use anyhow::ensure;
 use e2e::handle::{HANG_TIMEOUT, Lab, SharedLab, eventually};
 use e2e::harness::ingress::Ingress;
 use e2e::topology::Node;
 
-use super::{CLIENT, PORT, SERVER, lab, manifest, pod, ready, send, socket_of, start_member};
+use super::{
+    CLIENT, PORT, SERVER, keep_sending, lab, manifest, pod, ready, send, socket_of, start_member,
+};
 
 #[test]
 fn the_address_of_a_deleted_pod_gets_no_plaintext() {
@@ -94,12 +94,7 @@ fn deleted_pods_get_no_plaintext_before_or_after_a_restart() {
     drop(silent);
 
     // The client's sending also keeps its flow tracked.
-    let (stop, stopped) = mpsc::channel::<()>();
-    std::thread::spawn(move || {
-        while stopped.recv_timeout(Duration::from_millis(200)) == Err(RecvTimeoutError::Timeout) {
-            _ = sender.send_to(b"secret-log", unlisted);
-        }
-    });
+    let _sending = keep_sending(sender, b"secret-log", unlisted);
 
     for pod in ["voice/listed", SERVER] {
         lab.delete("pod", pod).unwrap();
@@ -116,7 +111,6 @@ fn deleted_pods_get_no_plaintext_before_or_after_a_restart() {
     let ((), traffic) = lab
         .capture_during(Node::A, Some("secret-log"), restart)
         .unwrap();
-    drop(stop);
     assert!(traffic.with_marker().next().is_none(), "{traffic:?}");
 }
 

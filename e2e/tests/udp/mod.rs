@@ -11,7 +11,8 @@ mod streams;
 
 use std::net::{SocketAddr, UdpSocket};
 use std::process::{Child, Stdio};
-use std::sync::LazyLock;
+use std::sync::{LazyLock, mpsc};
+use std::time::Duration;
 
 use anyhow::ensure;
 use capture::Netns;
@@ -194,6 +195,19 @@ fn datagrams_keep_their_boundaries_and_their_source_in_a_tunnel() {
 
 fn socket_in(pod: &str, address: &str) -> UdpSocket {
     socket_of(lab(), pod, address)
+}
+
+/// Sends ten datagrams a second, until the result is dropped.
+fn keep_sending(socket: UdpSocket, payload: &'static [u8], to: SocketAddr) -> mpsc::Sender<()> {
+    let (stop, stopped) = mpsc::channel();
+    std::thread::spawn(move || {
+        while stopped.recv_timeout(Duration::from_millis(100))
+            == Err(mpsc::RecvTimeoutError::Timeout)
+        {
+            _ = socket.send_to(payload, to);
+        }
+    });
+    stop
 }
 
 fn socket_of(lab: &Lab, pod: &str, address: &str) -> UdpSocket {

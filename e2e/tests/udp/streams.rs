@@ -8,7 +8,7 @@ use e2e::handle::access_log::Entry;
 use e2e::handle::{HANG_TIMEOUT, eventually};
 use e2e::topology::Node;
 
-use super::{CLIENT, SERVER, lab, pod, socket_in, start_member};
+use super::{CLIENT, SERVER, keep_sending, lab, pod, socket_in, start_member};
 
 struct Stream {
     client: UdpSocket,
@@ -207,6 +207,29 @@ spec: {selector: {matchLabels: {app: joining}}, action: DENY, rules: [{}]}";
         .unwrap();
     served.client.set_nonblocking(true).unwrap();
     served.client.recv(&mut [0; 8]).unwrap_err();
+}
+
+#[test]
+fn a_stream_that_the_node_does_not_track_keeps_its_direction_too() {
+    let joining = start_outside_the_mesh("untracked");
+    let client = socket_in("outside/legacy", "0.0.0.0:0");
+    let subscriber = lab()
+        .v4("outside/legacy", client.local_addr().unwrap().port())
+        .unwrap();
+    let server = socket_in(&joining, "0.0.0.0:5004");
+    // The node drops these datagrams before it tracks them.
+    server.set_ttl(1).unwrap();
+    server.connect(subscriber).unwrap();
+    let _sending = keep_sending(server, b"frame", subscriber);
+
+    join(&joining);
+    lab().wait_for_udp_member(&joining).unwrap();
+    deny_all_clients_of("untracked");
+
+    let is_denial = |entry: &Entry| entry.source() == Some(subscriber) && entry.error().is_some();
+    lab()
+        .wait_for_access_log(Node::B, "the denial", is_denial)
+        .unwrap();
 }
 
 #[test]

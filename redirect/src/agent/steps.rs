@@ -22,7 +22,7 @@ use crate::rules::udp_direction::{self, Directions};
 const API_OUTAGE_BACKOFF: Duration = Duration::from_secs(5);
 
 impl Agent {
-    pub(super) async fn capture(&mut self, sandbox: &Sandbox, options: PodOptions) {
+    pub(super) async fn capture(&mut self, sandbox: &Sandbox, mut options: PodOptions) {
         let Sandbox {
             namespace,
             name,
@@ -44,6 +44,10 @@ impl Agent {
             _ = observer.await;
         }
         self.record_udp_directions(uid, netns.clone()).await;
+        if self.udp_observers.contains_key(uid) {
+            // The observer needs the other rules. The next step adds those for UDP.
+            options.udp = Udp::Untouched;
+        }
 
         let plan = pod_plan(&options);
         match blocking(move || program::apply(&netns, &plan)).await {

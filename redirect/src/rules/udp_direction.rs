@@ -11,7 +11,7 @@ use std::ops::RangeInclusive;
 use std::time::Duration;
 
 use capture::Netns;
-use capture::contract::NAT_TABLE;
+use capture::contract::{NAT_TABLE, UDP_TABLE};
 use capture::socket_table::udp_connections;
 use nftables::conntrack::{Tuple, udp_flows};
 
@@ -35,7 +35,7 @@ pub(crate) enum Directions {
 /// Copies the node's entries. Does nothing once the pod has its rules.
 pub(crate) fn copy_from_node(pod: &Netns, host: &Netns) -> Result<Directions, ProgramError> {
     let may_have_flows = in_netns(pod, || {
-        Ok(listeners::has_other_udp()? && nftables::existing(&[NAT_TABLE])?.is_empty())
+        Ok(listeners::has_other_udp()? && nftables::existing(&[NAT_TABLE, UDP_TABLE])?.is_empty())
     })?;
     if !may_have_flows {
         return Ok(Directions::Known);
