@@ -124,7 +124,7 @@ pub async fn start(
     let (input_writer, restored) = InputWriter::open(storage, validity, &config).await;
     let unknown_inputs = Arc::new(UnknownInputs::default());
     let last_valid = || restored.mesh_config(&unknown_inputs);
-    let index = new_index(&mut config, &cluster, last_valid).await?;
+    let (index, source) = new_index(&mut config, &cluster, last_valid).await?;
     let (ca_source, material) = open_ca_source(&config, &cluster).await?;
     let lifetimes = config.ca.lifetimes;
     let settle_time = config.ca.root_settle_time;
@@ -190,7 +190,7 @@ pub async fn start(
         copies,
     };
     let sources = Sources {
-        own: cluster.source(&config)?,
+        own: source.map_or_else(|| cluster.source(&config), Ok)?,
         remotes,
         restored,
         offers: offered,

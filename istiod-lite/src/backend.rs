@@ -8,9 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
 use cluster::k8s_openapi::api::core::v1::ConfigMap;
-use cluster::{
-    Api, Client, Connection, Directory, Event, Kind, Object, Source, StatusWriter, WatchSpec,
-};
+use cluster::{Api, Client, Connection, Directory, Kind, Object, Source, StatusWriter, WatchSpec};
 use model::input::istio::mesh_config;
 use model::input::istio::mesh_config::MeshConfig;
 use model::installation::Installation;
@@ -44,6 +42,14 @@ pub enum ClusterBackend {
         /// Used for single reads and writes.
         client: Client,
     },
+}
+
+/// The mesh configuration at startup.
+#[derive(Debug)]
+pub struct InitialMeshConfig {
+    pub config: MeshConfig,
+    /// The directory that had to be read for it, with its first batch still to come. It takes the place of [`ClusterBackend::source`].
+    pub source: Option<Source>,
 }
 
 enum MeshConfigMap {
@@ -125,14 +131,20 @@ impl ClusterBackend {
         installation: &Installation,
         state: &Path,
         last_valid: impl Fn() -> Option<String>,
-    ) -> anyhow::Result<MeshConfig> {
+    ) -> anyhow::Result<InitialMeshConfig> {
         let mut logged = None;
         loop {
-            let (name, problem) = match self.mesh_config_map(installation, state).await? {
-                MeshConfigMap::Absent => return Ok(MeshConfig::default()),
+            let (config_map, source) = self.mesh_config_map(installation, state).await?;
+            let (name, problem) = match config_map {
+                MeshConfigMap::Absent => {
+                    return Ok(InitialMeshConfig {
+                        config: MeshConfig::default(),
+                        source,
+                    });
+                }
                 MeshConfigMap::Forbidden { name, error } => (name, error),
                 MeshConfigMap::Present(config_map) => match mesh_config::parse(&config_map) {
-                    Ok(config) => return Ok(config),
+                    Ok(config) => return Ok(InitialMeshConfig { config, source }),
                     Err(problem) => (
                         config_map.metadata.name.unwrap_or_default(),
                         problem.to_string(),
@@ -142,7 +154,7 @@ impl ClusterBackend {
 
             if let Some(Ok(config)) = last_valid().map(|text| mesh_config::parse_text(&name, &text))
             {
-                return Ok(config);
+                return Ok(InitialMeshConfig { config, source });
             }
             if logged.as_ref() != Some(&problem) {
                 tracing::error!(
@@ -156,42 +168,47 @@ impl ClusterBackend {
         }
     }
 
-    /// The ConfigMap that takes precedence. Waits for the API server.
+    /// The ConfigMap that takes precedence, and the source of a directory. Waits for the API server.
     async fn mesh_config_map(
         &self,
         installation: &Installation,
         state: &Path,
-    ) -> anyhow::Result<MeshConfigMap> {
+    ) -> anyhow::Result<(MeshConfigMap, Option<Source>)> {
         let names = installation.mesh_config_maps();
         match self {
             Self::ApiServer { client, .. } => {
                 for name in names {
                     match api_reads::try_read(installation, client, "configmaps", &name).await {
                         Ok(Some(object)) => {
-                            return Ok(MeshConfigMap::Present(serde_json::from_value(object)?));
+                            return Ok((
+                                MeshConfigMap::Present(serde_json::from_value(object)?),
+                                None,
+                            ));
                         }
                         Ok(None) => {}
                         Err(error) => {
                             let error = error.to_string();
-                            return Ok(MeshConfigMap::Forbidden { name, error });
+                            return Ok((MeshConfigMap::Forbidden { name, error }, None));
                         }
                     }
                 }
-                Ok(MeshConfigMap::Absent)
+                Ok((MeshConfigMap::Absent, None))
             }
             Self::Directory(path) => {
                 let mut source = Directory::open_persistent(path, state.join(SAVED_MANIFESTS))?;
                 let mut found = BTreeMap::new();
-                for event in source.next().await.events {
-                    if let Event::Applied(object) = &event
-                        && let Object::ConfigMap(config) = object
+                for object in source.peek().await.events.applied(Kind::ConfigMap) {
+                    if let Object::ConfigMap(config) = &object
                         && object.namespace() == installation.namespace
                     {
                         found.insert(object.name().to_owned(), Box::new(ConfigMap::clone(config)));
                     }
                 }
                 let first = names.iter().find_map(|name| found.remove(name));
-                Ok(first.map_or(MeshConfigMap::Absent, MeshConfigMap::Present))
+                Ok((
+                    first.map_or(MeshConfigMap::Absent, MeshConfigMap::Present),
+                    Some(source),
+                ))
             }
         }
     }

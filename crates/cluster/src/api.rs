@@ -74,6 +74,7 @@ impl Api {
             .spawn(move || runtime.block_on(run(client, specs, sender)))
             .map_err(OpenError::Thread)?;
         Ok(Source {
+            peeked: None,
             batches,
             origin: Origin::Api,
         })

@@ -89,6 +89,7 @@ impl Directory {
             .spawn(move || scanner.run(&sender))
             .map_err(OpenError::Thread)?;
         Ok(Source {
+            peeked: None,
             batches,
             origin: Origin::Directory { _shutdown: open },
         })

@@ -26,6 +26,7 @@ pub enum OpenError {
 #[derive(Debug)]
 pub struct Source {
     pub(crate) batches: mpsc::Receiver<Batch>,
+    pub(crate) peeked: Option<Batch>,
     pub(crate) origin: Origin,
 }
 
@@ -47,7 +48,16 @@ impl Source {
     /// Waits for the next batch. The first is the full state and is sent even if it is empty; each later one has at
     /// least one event or a changed set of problems. Cancel safe.
     pub async fn next(&mut self) -> Batch {
+        if let Some(batch) = self.peeked.take() {
+            return batch;
+        }
         let batch = self.batches.recv().await;
         batch.expect("broken invariant: the thread outlives its source")
+    }
+
+    /// Like [`Self::next`], which will return the same batch.
+    pub async fn peek(&mut self) -> &Batch {
+        let batch = self.next().await;
+        self.peeked.insert(batch)
     }
 }

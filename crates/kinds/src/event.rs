@@ -42,6 +42,14 @@ impl Events {
         self.0.iter().map(PackedEvent::event)
     }
 
+    /// The applied objects of one kind. No other is unpacked.
+    pub fn applied(&self, kind: crate::Kind) -> impl Iterator<Item = Object> + '_ {
+        self.0.iter().filter_map(move |event| match event {
+            PackedEvent::Applied(object) if object.kind() == kind => Some(object.unpack()),
+            _ => None,
+        })
+    }
+
     /// Appends later events.
     pub fn append(&mut self, mut later: Self) {
         self.0.append(&mut later.0);

@@ -52,6 +52,13 @@ impl PackedObject {
             .map(|object| Self::new(&object))
     }
 
+    pub(crate) fn kind(&self) -> Kind {
+        match &self.0 {
+            Repr::Json { kind, .. } => *kind,
+            Repr::Decoded(object) => object.kind(),
+        }
+    }
+
     pub fn json(&self) -> Cow<'_, [u8]> {
         match &self.0 {
             Repr::Json { json, .. } => Cow::Borrowed(json),

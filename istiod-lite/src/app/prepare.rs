@@ -13,21 +13,24 @@ use ca::{CaSource, ReloadableCa, SecretPoller, signing};
 use model::index::{Index, Startup};
 use model::installation::Installation;
 
-use crate::backend::ClusterBackend;
+use crate::backend::{ClusterBackend, InitialMeshConfig};
 use crate::config::{CaConfig, Config, TokenVerifier};
 use crate::controllers::root_configmaps::REVOCATION_LISTS;
 use crate::first_release::FirstRelease;
 use crate::{api_reads, linkerd};
 
 /// Reads the mesh configuration and creates the empty index. Copies its trust domain into `config` unless one is set
-/// explicitly.
+/// explicitly. Also returns the source of a directory, which has been read by then.
 pub(super) async fn new_index(
     config: &mut Config,
     cluster: &ClusterBackend,
     last_valid: impl Fn() -> Option<String>,
-) -> anyhow::Result<Index> {
+) -> anyhow::Result<(Index, Option<cluster::Source>)> {
     let installation = config.installation.clone();
-    let mesh_config = cluster
+    let InitialMeshConfig {
+        config: mesh_config,
+        source,
+    } = cluster
         .mesh_config(&installation, &config.ca.state_dir, last_valid)
         .await?;
     if let Some(domain) = &mesh_config.settings.trust_domain
@@ -42,11 +45,12 @@ pub(super) async fn new_index(
         true => index,
         false => index.without_ingress(),
     };
-    Ok(index.with_startup(Startup {
+    let startup = Startup {
         installation,
         config: mesh_config,
         multi_root: config.multi_root,
-    }))
+    };
+    Ok((index.with_startup(startup), source))
 }
 
 /// Decides the settings that are `auto`. An upgraded installation keeps its earlier behaviour.

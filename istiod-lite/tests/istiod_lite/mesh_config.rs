@@ -98,7 +98,8 @@ impl Fixture {
                 last_valid.map(str::to_owned)
             })
             .await
-            .expect("read");
+            .expect("read")
+            .config;
         let index = Index::new(Mesh {
             cluster_id: "Kubernetes".into(),
             cluster_domain: "corp.internal".into(),
@@ -314,7 +315,7 @@ async fn a_forbidden_configuration_at_startup_leaves_the_stored_one_active() {
     let installation = Installation::new("istio-system".into(), &[]);
     let stored = || Some("rootNamespace: istio-config".to_owned());
     let config = cluster.mesh_config(&installation, state.path(), stored);
-    let root = config.await.expect("read").settings.root_namespace;
+    let root = config.await.expect("read").config.settings.root_namespace;
     assert_eq!(root.as_deref(), Some("istio-config"));
 }
 
@@ -332,7 +333,7 @@ async fn startup_waits_for_a_valid_configuration_if_none_is_stored() {
     };
     let state = write_dir(&[]);
     let config = cluster.mesh_config(&installation, state.path(), repair);
-    let root = config.await.expect("read").settings.root_namespace;
+    let root = config.await.expect("read").config.settings.root_namespace;
     assert_eq!(root.as_deref(), Some("istio-config"));
 }
 

@@ -428,10 +428,14 @@ impl ManifestStore {
             return self.unsaved.clear();
         };
         let mut failure = None;
+        let mut listing = None;
         // Files may have been deleted while no process was watching.
         if self.published_problems.is_none() && !self.unlisted {
             let paths = self.files.keys().map(|path| &**path);
-            failure = snapshots.retain(paths).err();
+            listing = snapshots
+                .retain(paths)
+                .map_err(|error| failure = Some(error))
+                .ok();
         }
         if self.precedence_restored {
             let stored = snapshots.store_precedence(&self.precedence());
@@ -439,7 +443,11 @@ impl ManifestStore {
         }
         self.unsaved.retain(|path| {
             let file = self.files.get(path).into_iter();
-            let stored = snapshots.store(path, file.flat_map(ManifestFile::last_valid));
+            let stored = snapshots.store(
+                path,
+                listing.as_ref(),
+                file.flat_map(ManifestFile::last_valid),
+            );
             stored.map_err(|error| failure = Some(error)).is_err()
         });
         self.save_problem = failure.map(|error| {

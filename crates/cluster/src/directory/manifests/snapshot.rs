@@ -7,6 +7,7 @@
 //! One more file holds the precedence of duplicate definitions. Only the owner can read the files.
 
 use std::collections::{BTreeMap, HashSet};
+use std::ffi::OsString;
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write as _};
 use std::os::unix::fs::{DirBuilderExt as _, OpenOptionsExt as _};
@@ -19,6 +20,9 @@ use kinds::{Kind, PackedObject};
 
 /// For each object that several files define, those files. The first one wins.
 pub(super) type Precedence = BTreeMap<String, Vec<String>>;
+
+/// The paths of the snapshots that exist.
+pub(super) type Listing = HashSet<OsString>;
 
 /// The kinds of the second file.
 const LATER_KINDS: [Kind; 2] = [Kind::ListenerSet, Kind::IstioGateway];
@@ -56,10 +60,11 @@ impl SnapshotStore {
         objects.collect()
     }
 
-    /// Replaces the objects saved for a manifest file.
+    /// Replaces the objects saved for a manifest file. A `listing` saves the system calls for files that do not exist.
     pub(super) fn store<'o>(
         &self,
         manifest: &Path,
+        listing: Option<&Listing>,
         objects: impl Iterator<Item = (Kind, &'o PackedObject)>,
     ) -> io::Result<()> {
         let mut texts = [const { Vec::new() }; 4];
@@ -78,7 +83,15 @@ impl SnapshotStore {
         }
         let paths = self.paths(manifest);
         let mut files = paths.iter().zip(&texts);
-        let written = files.try_for_each(|(path, text)| self.write(path, text));
+        let written = files.try_for_each(|(path, text)| {
+            if listing.is_none_or(|listing| listing.contains(path.as_os_str())) {
+                self.write(path, text)
+            } else if text.is_empty() {
+                Ok(())
+            } else {
+                self.replace(path, text)
+            }
+        });
         if written.is_err() {
             // A part of a snapshot must not pass for a whole one.
             paths.iter().try_for_each(|path| remove(path))?;
@@ -120,33 +133,44 @@ impl SnapshotStore {
     }
 
     /// Removes all files except the precedence, the snapshots of these manifests, and the caller's own `*.keep`.
-    pub(super) fn retain<'p>(&self, manifests: impl Iterator<Item = &'p Path>) -> io::Result<()> {
-        let mut wanted: HashSet<PathBuf> = manifests
-            .flat_map(|manifest| self.paths(manifest))
-            .collect();
-        wanted.insert(self.precedence_path());
+    pub(super) fn retain<'p>(
+        &self,
+        manifests: impl Iterator<Item = &'p Path>,
+    ) -> io::Result<Listing> {
         let entries = match fs::read_dir(&self.directory) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Listing::new()),
             entries => entries?,
         };
-        for entry in entries {
-            let path = entry?.path();
-            if !wanted.contains(&path) && path.extension() != Some("keep".as_ref()) {
-                remove(&path)?;
+        let mut others = entries
+            .map(|entry| Ok(entry?.path().into()))
+            .collect::<io::Result<Listing>>()?;
+        let wanted = manifests
+            .flat_map(|manifest| self.paths(manifest))
+            .chain([self.precedence_path()]);
+        let kept = wanted
+            .filter_map(|path| others.take(path.as_os_str()))
+            .collect();
+
+        for path in others.iter().map(Path::new) {
+            if path.extension() != Some("keep".as_ref()) {
+                remove(path)?;
             }
         }
-        Ok(())
+        Ok(kept)
     }
 
     fn replace(&self, path: &Path, text: &[u8]) -> io::Result<()> {
-        DirBuilder::new()
-            .recursive(true)
-            .mode(0o700)
-            .create(&self.directory)?;
         let temporary = self.directory.join(format!(".{}", std::process::id()));
         let mut options = OpenOptions::new();
         options.write(true).create(true).truncate(true).mode(0o600);
-        options.open(&temporary)?.write_all(text)?;
+        let opened = options.open(&temporary).or_else(|_| {
+            DirBuilder::new()
+                .recursive(true)
+                .mode(0o700)
+                .create(&self.directory)?;
+            options.open(&temporary)
+        });
+        opened?.write_all(text)?;
         fs::rename(&temporary, path)
     }
 
@@ -196,7 +220,7 @@ mod tests {
             PackedObject::new(&object.unwrap())
         });
         store
-            .store(manifest, kinds.into_iter().zip(&objects))
+            .store(manifest, None, kinds.into_iter().zip(&objects))
             .unwrap();
         store.retain([manifest].into_iter()).unwrap();
         assert_eq!(store.load(manifest).unwrap(), objects[..3]);
@@ -206,7 +230,7 @@ mod tests {
             "{first}"
         );
 
-        store.store(manifest, std::iter::empty()).unwrap();
+        store.store(manifest, None, std::iter::empty()).unwrap();
         assert_eq!(store.load(manifest), None);
     }
 }
