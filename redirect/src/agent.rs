@@ -38,6 +38,7 @@ use cluster::{Batch, Diagnostic, Event, Kind, Object, ObjectKey, Severity, Sourc
 use ops::health::ReadyHandle;
 use ops::shutdown::DrainSignal;
 use tokio::sync::{mpsc, watch};
+use tokio::task::JoinSet;
 use tracing::{error, info, warn};
 
 use crate::agent::checkpoint::{CheckpointStore, Sandbox};
@@ -84,8 +85,8 @@ struct Agent {
     parts: AgentParts,
     /// Kept open, so that the kernel cannot reuse a namespace's ID.
     netns: BTreeMap<String, Netns>,
-    /// By pod UID, the tasks that find the direction of UDP flows from before the capture.
-    udp_observers: BTreeMap<String, tokio::task::JoinHandle<()>>,
+    /// The tasks that find the direction of UDP flows from before the capture. Each returns its pod's UID.
+    udp_observers: JoinSet<String>,
     members: Option<SetMembers>,
     pending_adds: Vec<PendingAdd>,
     pending_dels: Vec<PendingDel>,
@@ -122,7 +123,7 @@ pub(crate) async fn run(parts: AgentParts, drain: DrainSignal) {
     let mut agent = Agent {
         parts,
         netns: BTreeMap::new(),
-        udp_observers: BTreeMap::new(),
+        udp_observers: JoinSet::new(),
         members: None,
         pending_adds: Vec::new(),
         pending_dels: Vec::new(),
@@ -154,6 +155,7 @@ pub(crate) async fn run(parts: AgentParts, drain: DrainSignal) {
             batch = agent.parts.source.next() => agent.apply_batch(batch),
             Some(call) = agent.parts.calls.recv() => agent.handle_call(call).await,
             Ok(()) = agent.parts.acks.changed() => {}
+            Some(Ok(uid)) = agent.udp_observers.join_next() => agent.parts.state.udp_observed(&uid),
             _ = rule_check.tick() => agent.check_rules().await,
             () = timer => {}
         }
@@ -462,7 +464,6 @@ impl Agent {
 
     fn remove_sandbox(&mut self, sandbox: &Sandbox) {
         self.netns.remove(&sandbox.uid);
-        self.udp_observers.remove(&sandbox.uid);
         self.parts.state.sandbox_removed(&sandbox.uid);
         if let Err(error) = self.parts.checkpoints.remove(&sandbox.uid) {
             warn!(%error, "failed to remove pod checkpoint");

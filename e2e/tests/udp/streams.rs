@@ -233,6 +233,31 @@ fn a_stream_that_the_node_does_not_track_keeps_its_direction_too() {
 }
 
 #[test]
+fn a_listener_follows_its_server_into_a_strict_mesh_without_a_send_error() -> anyhow::Result<()> {
+    let joining = start_outside_the_mesh("strict-radio");
+    start_member("tuner", Node::A);
+    let stream = Stream::subscribe("voice/tuner", &joining);
+    lab().apply(
+        "
+apiVersion: security.istio.io/v1
+kind: PeerAuthentication
+metadata: {name: strict-radio, namespace: voice}
+spec: {selector: {matchLabels: {app: strict-radio}}, mtls: {mode: STRICT}}",
+    )?;
+
+    join(&joining);
+    std::thread::scope(|scope| {
+        let member = scope.spawn(|| lab().wait_for_udp_member(&joining));
+        while !member.is_finished() {
+            stream.send("while it joins");
+            std::thread::sleep(std::time::Duration::from_millis(2));
+        }
+        member.join().unwrap()
+    })?;
+    stream.send_until_received("afterwards")
+}
+
+#[test]
 fn a_media_server_can_bind_the_numbers_of_the_tcp_ports() {
     for port in 15_000..=15_010 {
         let socket = socket_in(SERVER, &format!("0.0.0.0:{port}"));

@@ -88,6 +88,8 @@ pub(crate) struct AgentState {
     acks: PodAcks,
     dns_listeners: DnsListeners,
     udp: udp::UdpCapture,
+    /// Pods whose UDP is not captured yet, because policies must not apply to a flow before its direction is known.
+    observing_udp: BTreeSet<String>,
 }
 
 #[derive(Debug)]
@@ -124,6 +126,7 @@ impl AgentState {
             acks: PodAcks::new(),
             dns_listeners: DnsListeners::default(),
             udp: udp::UdpCapture::default(),
+            observing_udp: BTreeSet::new(),
         }
     }
 
@@ -263,6 +266,14 @@ impl AgentState {
             self.acked_by(&sandbox.uid, netns),
             supported,
         );
+    }
+
+    pub(crate) fn udp_observation_started(&mut self, uid: &str) {
+        self.observing_udp.insert(uid.to_owned());
+    }
+
+    pub(crate) fn udp_observed(&mut self, uid: &str) {
+        self.observing_udp.remove(uid);
     }
 
     pub(crate) fn udp_annotated(&mut self, uid: &str, value: UdpAnnotation) {
@@ -416,7 +427,9 @@ impl AgentState {
         if options.dns == Dns::Captured {
             options.dns = self.dns_listeners.verdict(&sandbox.uid, sandbox.netns_id());
         }
-        if options.udp == Udp::Captured {
+        if self.observing_udp.contains(&sandbox.uid) {
+            options.udp = Udp::Untouched;
+        } else if options.udp == Udp::Captured {
             options.udp = self.udp.supported(&sandbox.uid);
         }
         options

@@ -37,15 +37,8 @@ impl Agent {
             return;
         }
 
-        // Policies must not apply to a flow before its direction is known.
-        if options.udp == Udp::Captured
-            && let Some(observer) = self.udp_observers.remove(uid)
-        {
-            _ = observer.await;
-        }
-        self.record_udp_directions(uid, netns.clone()).await;
-        if self.udp_observers.contains_key(uid) {
-            // The observer needs the other rules. The next step adds those for UDP.
+        if self.record_udp_directions(uid, netns.clone()).await == Directions::Unknown {
+            // The observer needs the other rules. A later step adds those for UDP.
             options.udp = Udp::Untouched;
         }
 
@@ -70,7 +63,7 @@ impl Agent {
         }
     }
 
-    async fn record_udp_directions(&mut self, uid: &str, pod: Netns) {
+    async fn record_udp_directions(&mut self, uid: &str, pod: Netns) -> Directions {
         let host = self.parts.host.netns.clone();
         let copy = {
             let pod = pod.clone();
@@ -78,19 +71,20 @@ impl Agent {
             move || udp_direction::copy_from_node(&pod, &host)
         };
         let report = |error| warn!(%error, "in UDP flows from before the capture, the next sender counts as the client");
-        match blocking(copy).await {
-            Ok(Directions::Unknown) => {}
-            Ok(Directions::Known) => return,
-            Err(error) => return report(error),
+        if blocking(copy).await.map_err(report) != Ok(Directions::Unknown) {
+            return Directions::Known;
         }
 
-        let observer = tokio::spawn(async move {
+        self.parts.state.udp_observation_started(uid);
+        let uid = uid.to_owned();
+        self.udp_observers.spawn(async move {
             tokio::time::sleep(udp_direction::OBSERVATION_TIME).await;
             blocking(move || udp_direction::infer(&pod, &host))
                 .await
                 .unwrap_or_else(report);
+            uid
         });
-        self.udp_observers.insert(uid.to_owned(), observer);
+        Directions::Unknown
     }
 
     pub(super) async fn check_dns_listener(&mut self, sandbox: &Sandbox) {

@@ -8,7 +8,7 @@ use std::io;
 use std::path::PathBuf;
 
 use capture::Netns;
-use capture::contract::{BRIDGES_TABLE, MANGLE_TABLE, NAT_TABLE};
+use capture::contract::{BRIDGES_TABLE, MANGLE_TABLE, NAT_TABLE, UDP_TABLE};
 use tracing::{info, warn};
 
 use crate::rules::istio::{HOST_CHAINS, IptablesError, IstioRules, POD_CHAINS};
@@ -58,6 +58,11 @@ pub fn apply(netns: &Netns, plan: &PodPlan) -> Result<ProgramOutcome, ProgramErr
         let taken_over = istio.as_ref().is_ok_and(|istio| !istio.is_empty());
         if redirects && !existing.contains(&NAT_TABLE) && !taken_over {
             track_open_connections(&plan)?;
+        }
+        // A captured datagram without its route would fail the application's `send`.
+        if !existing.contains(&UDP_TABLE) && plan.tables.iter().any(|table| table.name == UDP_TABLE)
+        {
+            routes::apply(&plan.routing)?;
         }
         let tables = nftables::apply(&plan.tables, &POD_TABLES).or_else(|refusal| {
             let fallback = plan::udp::for_user_namespace(&plan.tables).ok_or(refusal)?;

@@ -214,7 +214,8 @@ impl Dispatcher {
             Handling::Queue if is_plaintext_reply => return flow.hold_reply(payload),
             Handling::Queue => flow.enqueue(payload),
             Handling::Pass if flow.awaits_client.load(Ordering::Relaxed) => {
-                count_dropped(DropReason::Plaintext, 1)
+                flow.has_dropped_reply.store(true, Ordering::Relaxed);
+                count_dropped(DropReason::Plaintext, 1);
             }
             Handling::Pass => self.flows.pass(&flow, envelope, &[payload]),
             Handling::Drop => count_dropped(DropReason::NoFlow, 1),

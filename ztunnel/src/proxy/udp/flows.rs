@@ -71,6 +71,8 @@ pub(super) struct Flow {
     pub is_reversed: AtomicBool,
     /// Set while a plaintext flow's replies are dropped, because its client seems to have moved to a tunnel.
     pub awaits_client: AtomicBool,
+    /// Set if one has been dropped since the last check.
+    pub has_dropped_reply: AtomicBool,
     /// Set if its server sees the client's own port.
     keeps_port: AtomicBool,
     handling: Mutex<Handling>,
@@ -249,6 +251,7 @@ impl Flows {
             finish,
             is_reversed: AtomicBool::new(false),
             awaits_client: AtomicBool::new(false),
+            has_dropped_reply: AtomicBool::new(false),
             keeps_port: AtomicBool::new(false),
             handling: Mutex::new(Handling::Queue),
             meter: OnceLock::new(),

@@ -154,14 +154,17 @@ pub(super) async fn serve_plaintext(
         };
         client.admit(UDP).await
     };
-    match entry.unless_evicted(Box::pin(admitting)).await {
-        Some(Some((record, mut tracked))) => {
-            // The pods may have opted in long ago, if a denial or an upgrade has ended this flow since.
-            if origin == Origin::PlaintextReply && super::have_both_opted_in(&pod, first.source) {
-                entry.awaits_client.store(true, Ordering::Relaxed);
-                entry.prompt_client();
-            }
+    let admitted = entry.unless_evicted(Box::pin(admitting)).await;
 
+    // The pods may have opted in long ago, if a denial or an upgrade has ended this flow since. A client that is denied
+    // in plaintext may be allowed with its identity.
+    if origin == Origin::PlaintextReply && super::have_both_opted_in(&pod, first.source) {
+        entry.awaits_client.store(true, Ordering::Relaxed);
+        entry.prompt_client();
+    }
+
+    match admitted {
+        Some(Some((record, mut tracked))) => {
             let result = entry
                 .supervise(&mut tracked, is_current, entry.pass(first, record.meter()))
                 .await;
@@ -191,7 +194,9 @@ fn watch_opt_in<'a>(
             .is_some()
         {
             entry.awaits_client.store(true, Ordering::Relaxed);
-        } else if moving_since.is_some() && entry.awaits_client.load(Ordering::Relaxed) {
+        } else if entry.has_dropped_reply.swap(false, Ordering::Relaxed)
+            || moving_since.is_some() && entry.awaits_client.load(Ordering::Relaxed)
+        {
             entry.prompt_client();
         }
         true
