@@ -258,6 +258,28 @@ spec: {selector: {matchLabels: {app: strict-radio}}, mtls: {mode: STRICT}}",
 }
 
 #[test]
+fn a_stream_that_only_its_servers_node_knows_reaches_the_listener() -> anyhow::Result<()> {
+    let joining = start_outside_the_mesh("beacon");
+    let client = socket_in(CLIENT, "0.0.0.0:0");
+    let subscriber = lab().v4(CLIENT, client.local_addr()?.port())?;
+    let server = socket_in(&joining, "0.0.0.0:5004");
+    server.connect(subscriber)?;
+
+    join(&joining);
+    lab().wait_for_udp_member(&joining)?;
+    let stream = Stream {
+        client,
+        server,
+        subscriber,
+    };
+    let marker = "a frame of a slow stream";
+    let ((), traffic) =
+        lab().capture_during(Node::B, Some(marker), || stream.send_until_received(marker))?;
+    assert_eq!(traffic.with_marker().next(), None);
+    Ok(())
+}
+
+#[test]
 fn a_media_server_can_bind_the_numbers_of_the_tcp_ports() {
     for port in 15_000..=15_010 {
         let socket = socket_in(SERVER, &format!("0.0.0.0:{port}"));

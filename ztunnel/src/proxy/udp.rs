@@ -190,11 +190,7 @@ impl Dispatcher {
     fn dispatch(&self, origin: Origin, envelope: Envelope, payload: &[u8]) {
         let is_from_network = matches!(origin, Origin::Network | Origin::NetworkReply);
         if is_from_network && payload.is_empty() && have_both_opted_in(&self.pod, envelope.source) {
-            // It is from `Entry::prompt_client`, and not for the application.
-            if origin == Origin::NetworkReply {
-                self.flow_of_received(origin, envelope);
-            }
-            return;
+            return self.answer_prompt(origin, envelope);
         }
 
         let flow = if is_from_network {
@@ -207,20 +203,39 @@ impl Dispatcher {
             Kind::Plaintext => !is_from_network,
             Kind::Outbound | Kind::Inbound => is_from_network,
         };
-        if is_from_network {
-            flow.awaits_client.store(false, Ordering::Relaxed);
+        if is_from_network && flow.awaits_client.swap(false, Ordering::Relaxed) {
+            flow.needs_prompt.store(true, Ordering::Relaxed);
         }
         match flow.handling() {
             Handling::Queue if is_plaintext_reply => return flow.hold_reply(payload),
             Handling::Queue => flow.enqueue(payload),
             Handling::Pass if flow.awaits_client.load(Ordering::Relaxed) => {
-                flow.has_dropped_reply.store(true, Ordering::Relaxed);
+                flow.needs_prompt.store(true, Ordering::Relaxed);
                 count_dropped(DropReason::Plaintext, 1);
             }
             Handling::Pass => self.flows.pass(&flow, envelope, &[payload]),
             Handling::Drop => count_dropped(DropReason::NoFlow, 1),
         }
         flow.activity.touch();
+    }
+
+    /// Opens the tunnel that a peer's `Entry::prompt_client` asks for.
+    fn answer_prompt(&self, origin: Origin, envelope: Envelope) {
+        let ends = Ends {
+            local: envelope.destination,
+            remote: envelope.source,
+        };
+        if self.flows.sending(ends).is_some() {
+            return;
+        }
+
+        // Unless this pod is known to be the client, each end takes itself for the server, and the policies of both apply.
+        let role = if origin == Origin::NetworkReply {
+            Origin::Application
+        } else {
+            Origin::Reply
+        };
+        self.start_outbound(ends, role, envelope.reversed());
     }
 
     fn flow_of_received(&self, origin: Origin, envelope: Envelope) -> Arc<Flow> {

@@ -71,8 +71,8 @@ pub(super) struct Flow {
     pub is_reversed: AtomicBool,
     /// Set while a plaintext flow's replies are dropped, because its client seems to have moved to a tunnel.
     pub awaits_client: AtomicBool,
-    /// Set if one has been dropped since the last check.
-    pub has_dropped_reply: AtomicBool,
+    /// Set if the flow was used in that state, so its client has not moved.
+    pub needs_prompt: AtomicBool,
     /// Set if its server sees the client's own port.
     keeps_port: AtomicBool,
     handling: Mutex<Handling>,
@@ -251,7 +251,7 @@ impl Flows {
             finish,
             is_reversed: AtomicBool::new(false),
             awaits_client: AtomicBool::new(false),
-            has_dropped_reply: AtomicBool::new(false),
+            needs_prompt: AtomicBool::new(false),
             keeps_port: AtomicBool::new(false),
             handling: Mutex::new(Handling::Queue),
             meter: OnceLock::new(),

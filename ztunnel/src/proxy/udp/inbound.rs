@@ -194,7 +194,7 @@ fn watch_opt_in<'a>(
             .is_some()
         {
             entry.awaits_client.store(true, Ordering::Relaxed);
-        } else if entry.has_dropped_reply.swap(false, Ordering::Relaxed)
+        } else if entry.needs_prompt.swap(false, Ordering::Relaxed)
             || moving_since.is_some() && entry.awaits_client.load(Ordering::Relaxed)
         {
             entry.prompt_client();
