@@ -2,6 +2,8 @@
 //! Flows whose client subscribes with one datagram from a connected socket.
 
 use std::net::{SocketAddr, UdpSocket};
+use std::sync::mpsc::{self, RecvTimeoutError};
+use std::time::Duration;
 
 use anyhow::ensure;
 use e2e::handle::access_log::Entry;
@@ -246,14 +248,14 @@ spec: {selector: {matchLabels: {app: strict-radio}}, mtls: {mode: STRICT}}",
     )?;
 
     join(&joining);
-    std::thread::scope(|scope| {
-        let member = scope.spawn(|| lab().wait_for_udp_member(&joining));
-        while !member.is_finished() {
-            stream.send("while it joins");
-            std::thread::sleep(std::time::Duration::from_millis(2));
+    let (joined, result) = mpsc::channel();
+    std::thread::spawn(move || joined.send(lab().wait_for_udp_member(&joining)));
+    loop {
+        match result.recv_timeout(Duration::from_millis(2)) {
+            Err(RecvTimeoutError::Timeout) => stream.send("while it joins"),
+            result => break result??,
         }
-        member.join().unwrap()
-    })?;
+    }
     stream.send_until_received("afterwards")
 }
 
