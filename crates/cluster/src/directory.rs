@@ -313,7 +313,10 @@ impl DirectoryScanner {
         self.unreadable.remove(path);
         match read(&self.root.join(path), size_limit(path)) {
             Ok(contents) => self.manifests.read(path, contents),
-            Err(error) if is_not_found(&error) => self.manifests.remove(path),
+            // A link without its target is unreadable, not deleted: the target's volume may be mounted later.
+            Err(error) if is_not_found(&error) && !self.root.join(path).is_symlink() => {
+                self.manifests.remove(path)
+            }
             Err(error) => {
                 self.unreadable.insert(path.to_owned());
                 self.manifests.read(path, Err(error.to_string()));

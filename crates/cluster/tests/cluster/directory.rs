@@ -228,6 +228,19 @@ async fn links_are_followed_to_files() {
 }
 
 #[tokio::test]
+async fn a_link_without_its_target_keeps_its_objects() {
+    let mut cluster = Cluster::with(&[("a.yaml", &pod("a", "1"))]).await;
+    symlink(cluster.path(".volume/a"), cluster.path(".link")).unwrap();
+    fs::rename(cluster.path(".link"), cluster.path("a.yaml")).unwrap();
+    cluster.next().await;
+    assert!(cluster.batch.events.is_empty());
+    assert_eq!(cluster.batch.problems.len(), 1);
+
+    cluster.write(".volume/a", &pod("a", "2"));
+    cluster.wait_for_state(&["a=2"]).await;
+}
+
+#[tokio::test]
 async fn a_volume_symlink_swap_is_detected() {
     let directory = TempDir::new().unwrap();
     let path = |name: &str| directory.path().join(name);
