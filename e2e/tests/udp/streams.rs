@@ -323,7 +323,7 @@ fn a_stream_follows_its_client_out_of_the_tunnel_and_back() {
     let stream = Stream::subscribe(CLIENT, SERVER);
     for socket in [&stream.client, &stream.server] {
         socket
-            .set_read_timeout(Some(std::time::Duration::from_millis(200)))
+            .set_read_timeout(Some(Duration::from_millis(200)))
             .unwrap();
     }
 
