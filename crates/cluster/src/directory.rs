@@ -4,6 +4,7 @@
 //! Reading and parsing run on a dedicated thread, so a large change does not delay other work. The thread sends one
 //! batch at a time: a slow consumer blocks only this thread, and gets the coalesced changes in its next batch.
 
+mod links;
 mod manifests;
 mod watch;
 
@@ -20,6 +21,7 @@ use crate::overlay::STATUS_DIRECTORY;
 use crate::source::{OpenError, Origin, Source};
 use kinds::parse::{MAX_DIRECTORY_DEPTH, MAX_FILE_BYTES};
 use kinds::{Batch, Diagnostic, Severity};
+use links::LinkedFiles;
 use manifests::{FileContents, ManifestStore, SnapshotStore, ValidFile};
 use watch::{Changes, DirectoryWatcher, EntryKind, WakeReason, classify, sleep_unless_closed};
 
@@ -35,6 +37,9 @@ const DEBOUNCE_DELAY: Duration = Duration::from_millis(5);
 const MAX_BATCH_DELAY: Duration = Duration::from_millis(50);
 /// Rescan interval while a path cannot be watched or read.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+
+/// The link to the current files of a Kubernetes volume. The kubelet swaps it first, and only then adds the links of new keys.
+const VOLUME_DATA: &str = "..data";
 
 /// A watched directory. Use it through the [`Source`] that `open` returns.
 ///
@@ -83,6 +88,7 @@ impl Directory {
             manifests: ManifestStore::new(snapshots),
             errors: DirectoryErrors::default(),
             unreadable: BTreeSet::new(),
+            links: LinkedFiles::default(),
         };
         std::thread::Builder::new()
             .name("cluster-directory".to_owned())
@@ -105,6 +111,7 @@ struct DirectoryScanner {
     /// Files that exist but could not be read. They are polled, because the cause (out of descriptors or memory, an
     /// unavailable disk or server) can clear without an inotify event.
     unreadable: BTreeSet<PathBuf>,
+    links: LinkedFiles,
 }
 
 /// Directories that currently cannot be read or watched.
@@ -162,7 +169,8 @@ impl DirectoryScanner {
     /// Waits for changes and debounces them. Returns None when the source is dropped.
     fn wait_for_changes(&mut self) -> Option<Changes> {
         let mut changes = Changes::default();
-        let poll = self.errors.needs_polling() || !self.unreadable.is_empty();
+        let poll =
+            self.errors.needs_polling() || !self.unreadable.is_empty() || !self.links.is_empty();
         let mut until = poll.then(|| Instant::now() + POLL_INTERVAL);
         let mut deadline = None;
         loop {
@@ -214,6 +222,9 @@ impl DirectoryScanner {
                 self.scan_file(file);
             }
         }
+        for link in self.links.poll(&self.root) {
+            self.scan_file(&link);
+        }
         if !self.errors.unlisted.is_empty() {
             self.manifests.mark_unlisted();
         }
@@ -233,6 +244,7 @@ impl DirectoryScanner {
                 && !listing.failed.iter().any(|dir| known.starts_with(dir))
             {
                 self.manifests.remove(&known);
+                self.links.forget(&known);
             }
         }
 
@@ -242,6 +254,9 @@ impl DirectoryScanner {
                 .clone()
                 .filter(|path| self.manifests.is_new_manifest(path)),
         );
+        for path in &new {
+            self.links.record(&self.root, path);
+        }
         let mut parsed = parse_in_parallel(&self.root, &new);
         // In the listing's order, which decides between two definitions of an object.
         for path in paths {
@@ -295,6 +310,13 @@ impl DirectoryScanner {
             EntryKind::File => {
                 listing.files.insert(path);
             }
+            EntryKind::Ignored if entry.file_name() == VOLUME_DATA => {
+                let keys = fs::read_dir(entry.path()).into_iter().flatten().flatten();
+                let paths = keys.map(|key| directory.join(key.file_name()));
+                listing
+                    .files
+                    .extend(paths.filter(|path| classify(path, false) == EntryKind::File));
+            }
             EntryKind::Ignored
                 if kind.is_symlink() && classify(&path, true) == EntryKind::Directory =>
             {
@@ -311,12 +333,20 @@ impl DirectoryScanner {
 
     fn scan_file(&mut self, path: &Path) {
         self.unreadable.remove(path);
-        match read(&self.root.join(path), size_limit(path)) {
+        self.links.record(&self.root, path);
+
+        let file = self.root.join(path);
+        let contents = match (read(&file, size_limit(path)), path.file_name()) {
+            (Err(error), Some(key)) if is_not_found(&error) => read(
+                &file.with_file_name(VOLUME_DATA).join(key),
+                size_limit(path),
+            ),
+            (contents, _) => contents,
+        };
+        match contents {
             Ok(contents) => self.manifests.read(path, contents),
             // A link without its target is unreadable, not deleted: the target's volume may be mounted later.
-            Err(error) if is_not_found(&error) && !self.root.join(path).is_symlink() => {
-                self.manifests.remove(path)
-            }
+            Err(error) if is_not_found(&error) && !file.is_symlink() => self.manifests.remove(path),
             Err(error) => {
                 self.unreadable.insert(path.to_owned());
                 self.manifests.read(path, Err(error.to_string()));

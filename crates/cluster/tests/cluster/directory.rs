@@ -241,6 +241,22 @@ async fn a_link_without_its_target_keeps_its_objects() {
 }
 
 #[tokio::test]
+async fn a_change_of_a_links_target_is_applied() {
+    let mut cluster = Cluster::with(&[(".store/a", &pod("a", "1"))]).await;
+    symlink(cluster.path(".store/a"), cluster.path("a.yaml")).unwrap();
+    cluster.wait_for_state(&["a=1"]).await;
+    cluster.write(".store/a", &pod("a", "22"));
+    cluster.wait_for_state(&["a=22"]).await;
+}
+
+#[tokio::test]
+async fn a_volumes_new_key_is_read_before_it_has_a_link() {
+    let mut cluster = Cluster::with(&[("..1/a.yaml", &pod("a", "1"))]).await;
+    symlink("..1", cluster.path("..data")).unwrap();
+    cluster.wait_for_state(&["a=1"]).await;
+}
+
+#[tokio::test]
 async fn a_volume_symlink_swap_is_detected() {
     let directory = TempDir::new().unwrap();
     let path = |name: &str| directory.path().join(name);
