@@ -345,8 +345,9 @@ impl DirectoryScanner {
         };
         match contents {
             Ok(contents) => self.manifests.read(path, contents),
-            // A link without its target is unreadable, not deleted: the target's volume may be mounted later.
-            Err(error) if is_not_found(&error) && !file.is_symlink() => self.manifests.remove(path),
+            Err(error) if is_not_found(&error) && !awaits_target(&file) => {
+                self.manifests.remove(path)
+            }
             Err(error) => {
                 self.unreadable.insert(path.to_owned());
                 self.manifests.read(path, Err(error.to_string()));
@@ -391,6 +392,14 @@ fn size_limit(path: &Path) -> u64 {
     } else {
         MAX_FILE_BYTES
     }
+}
+
+/// Whether a file that is not found is a link whose target may return, as when its volume is mounted. The link of a key that
+/// has left a Kubernetes volume is only waiting to be removed.
+fn awaits_target(file: &Path) -> bool {
+    fs::read_link(file).is_ok_and(|target| {
+        !target.starts_with(VOLUME_DATA) || !file.with_file_name(VOLUME_DATA).is_dir()
+    })
 }
 
 fn is_not_found(error: &io::Error) -> bool {

@@ -250,10 +250,17 @@ async fn a_change_of_a_links_target_is_applied() {
 }
 
 #[tokio::test]
-async fn a_volumes_new_key_is_read_before_it_has_a_link() {
+async fn a_volumes_keys_change_at_its_swap_before_their_links_do() {
     let mut cluster = Cluster::with(&[("..1/a.yaml", &pod("a", "1"))]).await;
     symlink("..1", cluster.path("..data")).unwrap();
     cluster.wait_for_state(&["a=1"]).await;
+    symlink("..data/a.yaml", cluster.path("a.yaml")).unwrap();
+
+    cluster.write("..2/b.yaml", &pod("b", "1"));
+    symlink("..2", cluster.path("..data_tmp")).unwrap();
+    fs::rename(cluster.path("..data_tmp"), cluster.path("..data")).unwrap();
+    cluster.wait_for_state(&["b=1"]).await;
+    assert_eq!(cluster.batch.problems, []);
 }
 
 #[tokio::test]
