@@ -63,8 +63,8 @@ pub(crate) struct ManifestStore {
     /// Whether a directory cannot be listed.
     unlisted: bool,
     snapshots: Option<SnapshotStore>,
-    /// Whether the precedence of duplicate definitions has been restored from the snapshot.
-    precedence_restored: bool,
+    /// Whether a commit has seen all files, and compared them with the snapshots.
+    is_restored: bool,
     /// The files that were removed since the last commit.
     removed: Vec<ManifestFile>,
     /// The definitions that were taken out of their files since the last commit.
@@ -207,9 +207,18 @@ impl ManifestStore {
     }
 
     /// Passes the objects of each removed file to the invalid file that may have replaced it: one with the same
-    /// contents, or else one that became unreadable at the same time.
+    /// contents, or else one that became unreadable at the same time. The latter also gets the security resources that
+    /// have left any other file.
     fn follow_moves(&mut self) {
         let newly_unreadable = std::mem::take(&mut self.newly_unreadable);
+        if !newly_unreadable.is_empty() {
+            let policies = self.dropped.iter().filter(|(key, definition)| {
+                key.kind.restricts_access() && !definition.is_placeholder
+            });
+            let objects = policies.map(|(_, definition)| definition.object.clone());
+            self.removed.push(ManifestFile::restored(objects.collect()));
+        }
+
         for removed in std::mem::take(&mut self.removed) {
             let copy = removed.invalid_contents.and_then(|hash| {
                 let mut files = self.files.iter();
@@ -344,6 +353,7 @@ impl ManifestStore {
 
     /// Returns the changes since the last commit, or None if there are none. The first commit always returns a batch.
     pub(crate) fn commit(&mut self) -> Option<Batch> {
+        self.restore_deletions();
         self.follow_moves();
         self.keep_moved_objects();
         self.restore_precedence();
@@ -385,12 +395,45 @@ impl ManifestStore {
         })
     }
 
-    /// Restores the precedence of duplicate definitions from before the restart. Definitions added since come last.
-    fn restore_precedence(&mut self) {
-        let (Some(snapshots), false) = (&self.snapshots, self.precedence_restored) else {
+    /// Treats what was deleted or broken while no process was watching as one change.
+    fn restore_deletions(&mut self) {
+        let (Some(snapshots), false) = (&self.snapshots, self.is_restored || self.unlisted) else {
             return;
         };
-        self.precedence_restored = !self.unlisted;
+        let before = snapshots.load_unreadable();
+        let unreadable = self.unreadable_files();
+        self.newly_unreadable = unreadable
+            .filter(|path| !before.contains(&*path.to_string_lossy()))
+            .cloned()
+            .collect();
+        if self.newly_unreadable.is_empty() {
+            return;
+        }
+
+        let deleted = snapshots.load_deleted(self.files.keys().map(|path| &**path));
+        self.removed
+            .extend(deleted.into_iter().map(ManifestFile::restored));
+        for objects in self.files.keys().filter_map(|path| snapshots.load(path)) {
+            for (key, definition) in ManifestFile::restored(objects).definitions() {
+                if !self.has_valid_definition(key) {
+                    self.dropped.insert(Arc::clone(key), definition.clone());
+                }
+            }
+        }
+    }
+
+    fn unreadable_files(&self) -> impl Iterator<Item = &Arc<Path>> {
+        let files = self.files.iter();
+        files
+            .filter(|(_, file)| file.unknown_scope || file.is_refused)
+            .map(|(path, _)| path)
+    }
+
+    /// Restores the precedence of duplicate definitions from before the restart. Definitions added since come last.
+    fn restore_precedence(&mut self) {
+        let (Some(snapshots), false) = (&self.snapshots, self.is_restored) else {
+            return;
+        };
         let precedence = snapshots.load_precedence();
         let mut previous: HashMap<Arc<Path>, ManifestFile> = HashMap::new();
         for key in &self.duplicates {
@@ -430,14 +473,22 @@ impl ManifestStore {
         let mut failure = None;
         let mut listing = None;
         // Files may have been deleted while no process was watching.
-        if self.published_problems.is_none() && !self.unlisted {
+        if !self.is_restored && !self.unlisted {
+            self.is_restored = true;
             let paths = self.files.keys().map(|path| &**path);
             listing = snapshots
                 .retain(paths)
                 .map_err(|error| failure = Some(error))
                 .ok();
         }
-        if self.precedence_restored {
+        if self.is_restored {
+            let unreadable = self
+                .unreadable_files()
+                .map(|path| path.to_string_lossy().into_owned());
+            failure = snapshots
+                .store_unreadable(&unreadable.collect())
+                .err()
+                .or(failure);
             let stored = snapshots.store_precedence(&self.precedence());
             failure = stored.err().or(failure);
         }

@@ -4,9 +4,10 @@
 //! Each manifest file has one snapshot, named by a hash of its path. Each line is a kind, a space and an object as
 //! JSON. The kinds that the first release cannot load are in a second file beside it, Linkerd's in a third, and
 //! NetworkPolicies and UDPRoutes in a fourth. Secrets are never saved.
-//! One more file holds the precedence of duplicate definitions. Only the owner can read the files.
+//! Two more files hold the precedence of duplicate definitions, and the names of the unreadable manifests.
+//! Only the owner can read the files.
 
-use std::collections::{BTreeMap, HashSet};
+use std::collections::{BTreeMap, BTreeSet, HashSet};
 use std::ffi::OsString;
 use std::fs::{self, DirBuilder, OpenOptions};
 use std::io::{self, Write as _};
@@ -50,14 +51,23 @@ impl SnapshotStore {
         };
         let text: Option<String> = self.paths(manifest).map(read).into_iter().collect();
         let text = text.filter(|text| !text.is_empty())?;
-        let objects = text.lines().map(|line| {
-            let (kind, json) = line.split_once(' ')?;
-            let latest = LATEST_KINDS
-                .into_iter()
-                .find(|latest| latest.as_str() == kind);
-            PackedObject::from_json(latest.or_else(|| Kind::from_name(kind))?, json.as_bytes())
-        });
-        objects.collect()
+        parse(&text)
+    }
+
+    /// The objects saved for manifest files other than these.
+    pub(super) fn load_deleted<'p>(
+        &self,
+        manifests: impl Iterator<Item = &'p Path>,
+    ) -> Vec<Vec<PackedObject>> {
+        let Partition { wanted, others } = self.partition(manifests).unwrap_or_default();
+        // Without a single known name, the snapshots may be those of another manifest directory.
+        if wanted.is_empty() {
+            return Vec::new();
+        }
+        let snapshots = others.iter().filter(|path| !is_temporary(path));
+        snapshots
+            .filter_map(|path| parse(&fs::read_to_string(path).ok()?))
+            .collect()
     }
 
     /// Replaces the objects saved for a manifest file. A `listing` saves the system calls for files that do not exist.
@@ -113,6 +123,22 @@ impl SnapshotStore {
         self.write(&self.precedence_path(), &text)
     }
 
+    pub(super) fn load_unreadable(&self) -> BTreeSet<String> {
+        let text = fs::read(self.unreadable_path()).unwrap_or_default();
+        serde_json::from_slice(&text).unwrap_or_default()
+    }
+
+    pub(super) fn store_unreadable(&self, manifests: &BTreeSet<String>) -> io::Result<()> {
+        if manifests.is_empty() {
+            return remove(&self.unreadable_path());
+        }
+        self.write(&self.unreadable_path(), &serde_json::to_vec(manifests)?)
+    }
+
+    fn unreadable_path(&self) -> PathBuf {
+        self.precedence_path().with_extension("unreadable")
+    }
+
     /// No manifest file has the status directory's name.
     fn precedence_path(&self) -> PathBuf {
         self.path(Path::new(STATUS_DIRECTORY))
@@ -132,31 +158,37 @@ impl SnapshotStore {
         })
     }
 
-    /// Removes all files except the precedence, the snapshots of these manifests, and the caller's own `*.keep`.
+    /// Removes the snapshots of all manifests but these.
     pub(super) fn retain<'p>(
         &self,
         manifests: impl Iterator<Item = &'p Path>,
     ) -> io::Result<Listing> {
+        let Partition { wanted, others } = self.partition(manifests)?;
+        others.iter().try_for_each(|path| remove(path))?;
+        Ok(wanted)
+    }
+
+    fn partition<'p>(&self, manifests: impl Iterator<Item = &'p Path>) -> io::Result<Partition> {
         let entries = match fs::read_dir(&self.directory) {
-            Err(error) if error.kind() == io::ErrorKind::NotFound => return Ok(Listing::new()),
+            Err(error) if error.kind() == io::ErrorKind::NotFound => {
+                return Ok(Partition::default());
+            }
             entries => entries?,
         };
-        let mut others = entries
+        let mut all = entries
             .map(|entry| Ok(entry?.path().into()))
             .collect::<io::Result<Listing>>()?;
+
         let wanted = manifests
             .flat_map(|manifest| self.paths(manifest))
-            .chain([self.precedence_path()]);
-        let kept = wanted
-            .filter_map(|path| others.take(path.as_os_str()))
+            .chain([self.precedence_path(), self.unreadable_path()])
+            .filter_map(|path| all.take(path.as_os_str()))
             .collect();
-
-        for path in others.iter().map(Path::new) {
-            if path.extension() != Some("keep".as_ref()) {
-                remove(path)?;
-            }
-        }
-        Ok(kept)
+        let others = all.into_iter().map(PathBuf::from);
+        let others = others
+            .filter(|path| path.extension() != Some("keep".as_ref()))
+            .collect();
+        Ok(Partition { wanted, others })
     }
 
     fn replace(&self, path: &Path, text: &[u8]) -> io::Result<()> {
@@ -191,6 +223,29 @@ impl SnapshotStore {
         let name = format!("{:016x}{:016x}", xxh64(bytes, 1), xxh64(bytes, 2));
         self.directory.join(name)
     }
+}
+
+/// The files of the snapshot directory, without the caller's own `*.keep`.
+#[derive(Default)]
+struct Partition {
+    wanted: Listing,
+    others: BTreeSet<PathBuf>,
+}
+
+fn parse(text: &str) -> Option<Vec<PackedObject>> {
+    let objects = text.lines().map(|line| {
+        let (kind, json) = line.split_once(' ')?;
+        let latest = LATEST_KINDS
+            .into_iter()
+            .find(|latest| latest.as_str() == kind);
+        PackedObject::from_json(latest.or_else(|| Kind::from_name(kind))?, json.as_bytes())
+    });
+    objects.collect()
+}
+
+fn is_temporary(path: &Path) -> bool {
+    path.file_name()
+        .is_some_and(|name| name.as_encoded_bytes().starts_with(b"."))
 }
 
 fn remove(path: &Path) -> io::Result<()> {

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 
+mod moved_policies;
 mod refused_files;
 
 use proptest::prelude::*;

@@ -1,0 +1,89 @@
+// SPDX-License-Identifier: Apache-2.0
+//! A policy that leaves its file while another file becomes unreadable.
+
+use std::path::Path;
+
+use super::super::{ManifestStore, SnapshotStore};
+use super::{Fixture, pod};
+
+const DENY: &str = "apiVersion: security.istio.io/v1\nkind: AuthorizationPolicy\nmetadata: {name: deny}\nspec: {action: DENY, rules: [{}]}\n";
+
+fn unreadable_policy() -> String {
+    DENY.replace("deny}", "deny")
+}
+
+/// Starts with these files, and returns whether the policy is active.
+fn start(state: &Path, root: &str, files: &[(&str, &str)]) -> bool {
+    let snapshots = SnapshotStore::new(state.to_owned(), root.into());
+    let mut fixture = Fixture {
+        manifests: ManifestStore::new(Some(snapshots)),
+    };
+    for (path, text) in files {
+        fixture.read(path, text);
+    }
+    fixture.batch().contains(&"+deny=".to_owned())
+}
+
+#[test]
+fn it_stays_until_that_file_is_fixed() {
+    let mut fixture = Fixture::new();
+    fixture
+        .read("a.yaml", DENY)
+        .read("b.yaml", &pod("b", "1"))
+        .batch();
+
+    let batch = fixture
+        .read("a.yaml", "")
+        .read("b.yaml", &unreadable_policy())
+        .batch();
+    assert!(batch.iter().all(|line| line.starts_with('!')), "{batch:?}");
+    assert_eq!(fixture.read("b.yaml", &pod("b", "1")).batch(), ["-deny"]);
+}
+
+#[test]
+fn it_stays_if_no_process_saw_the_change() {
+    let pod = pod("b", "1");
+    let unreadable = unreadable_policy();
+    let emptied = [("b.yaml", &*unreadable), ("a.yaml", "")];
+    let deleted = &emptied[..1];
+
+    for files in [deleted, &emptied] {
+        let state = tempfile::tempdir().unwrap();
+        assert!(start(
+            state.path(),
+            "/m",
+            &[("a.yaml", DENY), ("b.yaml", &pod)]
+        ));
+        assert!(start(state.path(), "/m", files));
+        assert!(start(state.path(), "/m", files), "after another restart");
+        assert!(!start(state.path(), "/m", &[("b.yaml", &pod)]));
+    }
+}
+
+#[test]
+fn a_file_that_was_unreadable_before_does_not_keep_it() {
+    let state = tempfile::tempdir().unwrap();
+    let unreadable = unreadable_policy();
+    start(
+        state.path(),
+        "/m",
+        &[("a.yaml", DENY), ("b.yaml", &pod("b", "1"))],
+    );
+    assert!(start(
+        state.path(),
+        "/m",
+        &[("a.yaml", DENY), ("b.yaml", &unreadable)]
+    ));
+    assert!(!start(state.path(), "/m", &[("b.yaml", &unreadable)]));
+}
+
+#[test]
+fn it_is_not_restored_from_another_manifest_directory() {
+    let state = tempfile::tempdir().unwrap();
+    assert!(start(state.path(), "/other", &[("a.yaml", DENY)]));
+    assert!(!start(
+        state.path(),
+        "/m",
+        &[("b.yaml", &unreadable_policy())]
+    ));
+}
