@@ -230,6 +230,12 @@ impl ManifestStore {
             };
 
             let new = old.inheriting(&removed, |key| !self.has_valid_definition(key));
+            for key in new
+                .keys()
+                .filter(|key| key.kind.restricts_access() && old.definition(key).is_none())
+            {
+                tracing::warn!(object = %key, file = %path.display(), "keeping an object that may have moved into an unreadable file");
+            }
             let path = Arc::clone(path);
             let old = self.files.remove(&path).unwrap_or_default();
             self.unsaved.insert(Arc::clone(&path));
@@ -237,7 +243,7 @@ impl ManifestStore {
         }
     }
 
-    /// Keeps an object active that has left its file for a refused one.
+    /// Keeps an object active that has left its file for an invalid one.
     fn keep_moved_objects(&mut self) {
         let mut dropped = std::mem::take(&mut self.dropped);
         dropped.retain(|key, _| !self.has_valid_definition(key));
@@ -275,7 +281,15 @@ impl ManifestStore {
                     // Almost every object is defined in one file.
                     state.sources.reserve_exact(1);
                 }
-                state.sources.push(Arc::clone(&path));
+                let active = state.sources.first().and_then(|path| self.files.get(path));
+                let has_moved_here =
+                    !definition.is_placeholder && active.is_some_and(|file| file.only_retains(key));
+                let position = if has_moved_here {
+                    0
+                } else {
+                    state.sources.len()
+                };
+                state.sources.insert(position, Arc::clone(&path));
                 if state.sources.len() > 1 {
                     self.duplicates.insert(Arc::clone(key));
                 }
@@ -406,15 +420,23 @@ impl ManifestStore {
             .filter(|path| !before.contains(&*path.to_string_lossy()))
             .cloned()
             .collect();
-        if self.newly_unreadable.is_empty() {
+        if self
+            .files
+            .values()
+            .all(|file| file.invalid_contents.is_none())
+        {
             return;
         }
 
         let deleted = snapshots.load_deleted(self.files.keys().map(|path| &**path));
         self.removed
             .extend(deleted.into_iter().map(ManifestFile::restored));
-        for objects in self.files.keys().filter_map(|path| snapshots.load(path)) {
-            for (key, definition) in ManifestFile::restored(objects).definitions() {
+        let existing = self.files.keys().filter_map(|path| snapshots.load(path));
+        for file in existing
+            .map(ManifestFile::restored)
+            .chain(self.removed.iter().cloned())
+        {
+            for (key, definition) in file.definitions() {
                 if !self.has_valid_definition(key) {
                     self.dropped.insert(Arc::clone(key), definition.clone());
                 }
@@ -450,7 +472,16 @@ impl ManifestStore {
                 let file = previous.entry(Arc::clone(path)).or_insert_with(|| {
                     ManifestFile::restored(snapshots.load(path).unwrap_or_default())
                 });
-                (rank.unwrap_or(usize::MAX), file.definition(key).is_none())
+                let has_moved_away = order.is_empty()
+                    && self
+                        .files
+                        .get(path)
+                        .is_some_and(|file| file.only_retains(key));
+                (
+                    has_moved_away,
+                    rank.unwrap_or(usize::MAX),
+                    file.definition(key).is_none(),
+                )
             });
             self.dirty.insert(Arc::clone(key));
         }

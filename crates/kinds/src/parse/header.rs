@@ -13,6 +13,8 @@ const HEADER_KEYS: [&str; 3] = ["apiVersion:", "kind:", "metadata:"];
 /// The placeholder of the security resource that the document's `apiVersion`, `kind` and `metadata` name, if these
 /// can be read on their own.
 pub fn placeholder_from_header(text: &str) -> Option<(ObjectKey, PackedObject)> {
+    // Without a namespace that has lost its indentation, the placeholder would close `default`.
+    let text = text.replace("\nnamespace:", "\n  namespace:");
     let mut is_in_header = false;
     let header_lines = text.split_inclusive('\n').filter(|line| {
         if !line.starts_with([' ', '\t', '\r', '\n', '#']) {

@@ -3,7 +3,7 @@
 
 use std::cell::LazyCell;
 use std::collections::hash_map::Entry;
-use std::collections::{BTreeMap, HashMap};
+use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::path::Path;
 use std::sync::Arc;
 
@@ -47,8 +47,10 @@ pub(super) struct ManifestFile {
     pub(super) unknown_scope: bool,
     /// Whether the whole file keeps its previous objects, because an invalid part may protect the others.
     pub(super) is_refused: bool,
-    /// The valid objects of a refused file that are not applied.
+    /// The objects that are not applied as written: the invalid ones, and the valid ones of a refused file.
     waiting: Box<[Arc<ObjectKey>]>,
+    /// Hashes of the words that follow `kind` or `name` in documents that cannot be read.
+    mentions: BTreeSet<u64>,
     /// If any part was rejected, a hash of the contents. It identifies the file after a move.
     pub(super) invalid_contents: Option<u64>,
 }
@@ -67,6 +69,8 @@ pub(super) struct Definition {
     pub(super) object: PackedObject,
     /// Whether the object is a placeholder for a security resource with no valid version.
     pub(super) is_placeholder: bool,
+    /// Whether this is an earlier version, which the file's text does not define.
+    is_retained: bool,
 }
 
 impl Definition {
@@ -75,6 +79,14 @@ impl Definition {
             line,
             object,
             is_placeholder: false,
+            is_retained: false,
+        }
+    }
+
+    fn retained(&self) -> Self {
+        Self {
+            is_retained: true,
+            ..self.clone()
         }
     }
 }
@@ -137,6 +149,7 @@ impl ManifestFile {
             unknown_scope: false,
             is_refused: false,
             waiting: Vec::new(),
+            mentions: BTreeSet::new(),
             path,
             problems: Vec::new(),
             omitted_problems: 0,
@@ -174,7 +187,7 @@ impl ManifestFile {
             parser
                 .objects
                 .entry(Arc::clone(key))
-                .or_insert_with(|| definition.clone());
+                .or_insert_with(|| definition.retained());
         }
         for (key, placeholder) in std::mem::take(&mut parser.placeholders) {
             let existing = parser.objects.get(&key);
@@ -196,7 +209,7 @@ impl ManifestFile {
         let mut objects: BTreeMap<_, _> = self.objects.iter().cloned().collect();
         for (key, definition) in removed.definitions() {
             if is_lost(key) && (is_moved || self.is_refused || key.kind.restricts_access()) {
-                objects.insert(Arc::clone(key), definition.clone());
+                objects.insert(Arc::clone(key), definition.retained());
             }
         }
 
@@ -212,27 +225,48 @@ impl ManifestFile {
             problems,
             parsed: self.parsed.clone(),
             waiting: self.waiting.clone(),
+            mentions: self.mentions.clone(),
             incomplete: self.incomplete && !has_valid_version,
             ..*self
         }
     }
 
-    /// This refused file with the active versions of the waiting objects that have moved here. `None` if none has.
+    /// This invalid file with the last valid versions of the objects that have moved here. `None` if none has.
     pub(super) fn adopting(&self, dropped: &HashMap<Arc<ObjectKey>, Definition>) -> Option<Self> {
-        let moved = self
-            .waiting
+        self.invalid_contents?;
+        let moved = dropped
             .iter()
-            .filter_map(|key| Some((Arc::clone(key), dropped.get(key)?.clone())));
-        let mut objects = BTreeMap::from_iter(moved);
-        if objects.is_empty() {
+            .filter(|(key, old)| {
+                self.names(key) && (!old.is_placeholder || self.definition(key).is_none())
+            })
+            .map(|(key, old)| (Arc::clone(key), old.retained()));
+        let moved = Vec::from_iter(moved);
+        if moved.is_empty() {
             return None;
         }
 
-        objects.extend(self.objects.iter().cloned());
+        let objects = BTreeMap::from_iter(self.objects.iter().cloned().chain(moved));
         Some(Self {
             objects: objects.into_iter().collect(),
             ..self.clone()
         })
+    }
+
+    /// Whether a part of the text that is not applied seems to define the object.
+    fn names(&self, key: &ObjectKey) -> bool {
+        let is_mentioned = |word: &str| self.mentions.contains(&xxh64(word.as_bytes(), 0));
+        self.waiting.iter().any(|waiting| **waiting == *key)
+            || is_mentioned(key.kind.name()) && is_mentioned(&key.name)
+    }
+
+    /// Whether the object is kept only because the file is invalid, while the text is about other objects.
+    pub(super) fn only_retains(&self, key: &ObjectKey) -> bool {
+        let names_others = !self.mentions.is_empty() || !self.waiting.is_empty();
+        names_others
+            && !self.names(key)
+            && self
+                .definition(key)
+                .is_some_and(|definition| definition.is_retained)
     }
 
     pub(super) fn definitions(&self) -> impl Iterator<Item = (&Arc<ObjectKey>, &Definition)> {
@@ -275,6 +309,7 @@ struct FileParser<'a> {
     unknown_scope: bool,
     is_refused: bool,
     waiting: Vec<Arc<ObjectKey>>,
+    mentions: BTreeSet<u64>,
     path: &'a Path,
     problems: Vec<Diagnostic>,
     omitted_problems: usize,
@@ -290,6 +325,7 @@ impl FileParser<'_> {
             let whole_document = (items.len() == 1).then_some(document.text);
             let may_protect = LazyCell::new(|| parse::may_protect_routes(document.text));
             let mut is_open = false;
+            let mut is_unreadable = false;
             for item in items.iter() {
                 match item {
                     PackedItem::Object { line, key, object } => {
@@ -303,7 +339,7 @@ impl FileParser<'_> {
                         let line = finding.line.map(|line| line + document.lines_before);
                         self.report(finding.to_diagnostic(self.path, line));
                         if finding.severity == Severity::Error {
-                            unattributed |= finding.object.is_none();
+                            is_unreadable |= finding.object.is_none();
                             retained.extend(finding.object.clone());
                             is_open |= self.may_leave_routes_open(finding);
                         }
@@ -312,11 +348,16 @@ impl FileParser<'_> {
                 }
             }
             self.is_refused |= is_open && *may_protect;
+            if is_unreadable {
+                unattributed = true;
+                self.mentions.extend(mentions(document.text));
+            }
         }
 
         if self.is_refused {
             self.drop_changes();
         }
+        self.waiting.extend(retained.iter().cloned().map(Arc::new));
         if unattributed || self.is_refused {
             Retained::All
         } else {
@@ -399,6 +440,7 @@ impl FileParser<'_> {
                 line: None,
                 object,
                 is_placeholder: true,
+                is_retained: false,
             };
             self.placeholders.push((key, placeholder));
         }
@@ -473,9 +515,20 @@ impl FileParser<'_> {
             unknown_scope: self.unknown_scope,
             is_refused: self.is_refused,
             waiting: self.waiting.into(),
+            mentions: self.mentions,
             invalid_contents: None,
         }
     }
+}
+
+fn mentions(text: &str) -> impl Iterator<Item = u64> {
+    let words = text
+        .split(|c: char| !c.is_alphanumeric() && c != '-' && c != '.')
+        .filter(|word| !word.is_empty());
+    let pairs = words.clone().zip(words.skip(1));
+    pairs
+        .filter(|(key, _)| matches!(*key, "kind" | "name"))
+        .map(|(_, value)| xxh64(value.as_bytes(), 0))
 }
 
 /// The objects that keep their last valid definition unless the file provides a new one.

@@ -61,9 +61,9 @@ fn it_stays_if_no_process_saw_the_change() {
 }
 
 #[test]
-fn a_file_that_was_unreadable_before_does_not_keep_it() {
+fn an_unrelated_file_that_was_unreadable_before_does_not_keep_it() {
     let state = tempfile::tempdir().unwrap();
-    let unreadable = unreadable_policy();
+    let unreadable = unreadable_policy().replace("deny", "other");
     start(
         state.path(),
         "/m",
@@ -86,4 +86,54 @@ fn it_is_not_restored_from_another_manifest_directory() {
         "/m",
         &[("b.yaml", &unreadable_policy())]
     ));
+}
+
+fn events(mut batch: Vec<String>) -> Vec<String> {
+    batch.retain(|line| line.starts_with(['+', '-']));
+    batch
+}
+
+#[test]
+fn it_keeps_its_valid_version_if_it_was_copied_with_a_mistake_earlier() {
+    let without_separator = format!("{}{DENY}", pod("b", "1"));
+    for copy in [
+        without_separator,
+        unreadable_policy(),
+        DENY.replace("[{}]", "5"),
+    ] {
+        let mut fixture = Fixture::new();
+        fixture.read("a.yaml", DENY).batch();
+        fixture.read("b.yaml", &copy).batch();
+        assert_eq!(events(fixture.remove("a.yaml").batch()), [""; 0], "{copy}");
+        assert_eq!(events(fixture.remove("b.yaml").batch()), ["-deny"]);
+    }
+}
+
+#[test]
+fn a_valid_definition_replaces_the_kept_one() {
+    let mut fixture = Fixture::new();
+    fixture.read("a.yaml", DENY).batch();
+    fixture
+        .remove("a.yaml")
+        .read("b.yaml", &unreadable_policy().replace("deny", "other"))
+        .batch();
+
+    let changed = DENY.replace("deny}", "deny, labels: {v: new}}");
+    assert_eq!(
+        events(fixture.read("a.yaml", &changed).batch()),
+        ["+deny=new"]
+    );
+}
+
+#[test]
+fn a_namespace_without_indentation_does_not_move_it_to_default() {
+    let policy = DENY.replace(
+        "{name: deny}",
+        "\n  name: deny\n  namespace: shop\n  labels: {}",
+    );
+    let mut fixture = Fixture::new();
+    fixture.read("a.yaml", &policy).batch();
+
+    fixture.read("a.yaml", &policy.replace("  namespace", "namespace"));
+    assert_eq!(events(fixture.batch()), [""; 0]);
 }
