@@ -14,6 +14,7 @@ pub(crate) mod edges;
 pub(crate) mod explain;
 mod finding;
 pub(crate) mod inject;
+pub(crate) mod install;
 pub(crate) mod ipam;
 pub(crate) mod log_level;
 pub(crate) mod migrate;

@@ -40,6 +40,14 @@ pub(crate) struct Metadata {
     pub(crate) labels: Map<String, Value>,
     pub(crate) annotations: Map<String, Value>,
     pub(crate) owner_references: Vec<Reference>,
+    pub(crate) managed_fields: Vec<ManagedFields>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct ManagedFields {
+    pub(crate) manager: String,
+    pub(crate) fields_v1: BTreeMap<String, IgnoredAny>,
 }
 
 impl Metadata {
@@ -86,6 +94,18 @@ impl Pod {
         conditions.any(|condition| condition.kind == "Ready" && condition.status == "True")
     }
 
+    pub(crate) fn has_ended(&self) -> bool {
+        matches!(&*self.status.phase, "Succeeded" | "Failed")
+    }
+
+    /// Why a container does not run.
+    pub(crate) fn waiting(&self) -> Option<&Waiting> {
+        self.status
+            .container_statuses
+            .iter()
+            .find_map(|status| status.state.waiting.as_ref())
+    }
+
     /// The containers, then the init containers.
     pub(crate) fn all_containers(&self) -> impl Iterator<Item = &Container> {
         self.spec
@@ -112,6 +132,26 @@ pub(crate) struct PodStatus {
     #[serde(rename = "podIP")]
     pub(crate) pod_ip: String,
     pub(crate) conditions: Vec<Condition>,
+    #[serde(rename = "containerStatuses")]
+    container_statuses: Vec<ContainerStatus>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+struct ContainerStatus {
+    state: ContainerState,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+struct ContainerState {
+    waiting: Option<Waiting>,
+}
+
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Waiting {
+    pub(crate) reason: String,
+    pub(crate) message: String,
 }
 
 #[derive(Debug, Clone, Default, Deserialize)]
@@ -167,7 +207,14 @@ pub(crate) type Controller = Object<ControllerSpec, ControllerStatus>;
 #[serde(default)]
 pub(crate) struct ControllerSpec {
     pub(crate) replicas: Option<u64>,
+    pub(crate) selector: Selector,
     pub(crate) template: Pod,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(rename_all = "camelCase", default)]
+pub(crate) struct Selector {
+    pub(crate) match_labels: BTreeMap<String, String>,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -177,6 +224,19 @@ pub(crate) struct ControllerStatus {
     pub(crate) desired_number_scheduled: u64,
     pub(crate) updated_number_scheduled: u64,
     pub(crate) number_ready: u64,
+    pub(crate) observed_generation: Option<u64>,
+    updated_replicas: u64,
+}
+
+/// A Deployment has one of each pair of counts, and a DaemonSet the other.
+impl ControllerStatus {
+    pub(crate) fn ready(&self) -> u64 {
+        self.ready_replicas + self.number_ready
+    }
+
+    pub(crate) fn updated(&self) -> u64 {
+        self.updated_replicas + self.updated_number_scheduled
+    }
 }
 
 /// A Gateway of the Gateway API.

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! `ambient`: the operator's CLI for inspecting a mesh.
+//! `ambient`: the operator's CLI for installing and inspecting a mesh.
 //!
 //! [`commands`] has one module per command, and [`client`] reaches the cluster and the admin ports. [`json`] reads their
 //! responses into the types of `admin_api` and [`kubernetes`]; [`output`] and [`table`] format the results.
@@ -27,14 +27,14 @@ use std::process::ExitCode;
 use clap::{CommandFactory as _, Parser, Subcommand};
 
 use self::commands::{
-    analyze, check, edges, explain, migrate, ps, stat, tap, top, waypoint, workload,
+    analyze, check, edges, explain, install, migrate, ps, stat, tap, top, waypoint, workload,
 };
 use self::output::report_error;
 
 #[derive(Debug, Parser)]
 #[command(
     name = "ambient",
-    version = build_info::version!(),
+    version = ops::version::full(build_info::version!()),
     about = "Inspects and manages an ambient mesh",
     arg_required_else_help = true
 )]
@@ -45,6 +45,21 @@ struct Arguments {
 
 #[derive(Debug, Subcommand)]
 enum Command {
+    /// Checks the nodes, installs the mesh from its chart, waits until it is ready, and tests it
+    #[command(
+        after_help = "Examples:\n  ambient install\n  ambient install --values production.yaml --set istiod.replicas=3\n  ambient install --dry-run > culvert.yaml\n\nCRDs that others have installed are kept. The exit status is 1 if the preflight, the rollout or the test fails."
+    )]
+    Install(install::Arguments),
+    /// Brings an install to this program's version or changes its values, with the same steps
+    #[command(
+        after_help = "Examples:\n  ambient upgrade\n  ambient upgrade --set logLevel=debug\n  ambient upgrade --set logLevel=null --dry-run\n\nThe values of earlier runs stay; null restores a default."
+    )]
+    Upgrade(install::UpgradeArguments),
+    /// Removes the mesh, but keeps the CRDs, the CA and a pod network that is in use
+    #[command(
+        after_help = "Examples:\n  ambient uninstall --dry-run\n  ambient uninstall --delete-crds --delete-namespace\n\nIt refuses while pods or gateways use the mesh."
+    )]
+    Uninstall(install::uninstall::Arguments),
     /// Lists workloads, services, policies, certificates or connections, as the proxies have them
     #[command(
         after_help = "Examples:\n  ambient ps workloads --namespace shop\n  ambient ps connections --node node-a --output json\n  ambient ps certificates --ztunnel 10.0.0.1:15000 --ztunnel 10.0.0.2:15000\n\nThe exit status is 2 if a ztunnel could not be queried."
@@ -161,6 +176,9 @@ fn main() -> ExitCode {
         .unwrap_or_else(|error| error.exit())
         .command
     {
+        Command::Install(arguments) => install::install(&arguments),
+        Command::Upgrade(arguments) => install::upgrade(&arguments),
+        Command::Uninstall(arguments) => install::uninstall::run(&arguments),
         Command::Ps(arguments) => ps::run(&arguments),
         Command::Explain(arguments) => explain::run(*arguments),
         Command::Connectivity(action) => commands::connectivity::run(&action),

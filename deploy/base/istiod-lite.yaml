@@ -298,7 +298,7 @@ spec:
       nodeSelector: {kubernetes.io/os: linux}
       containers:
       - name: discovery
-        image: culvert/istiod-lite:0.1.0
+        image: registry.invalid/culvert/istiod-lite:0.2.0
         args:
         - --source=kubernetes
         - --state=/var/lib/istiod-lite
@@ -308,7 +308,7 @@ spec:
         # This replica's holder identity in the Lease.
         - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
         # The image deployed for Gateways of class istio-waypoint and istio.
-        - {name: WAYPOINT_IMAGE, value: "culvert/waypoint:0.1.0"}
+        - {name: WAYPOINT_IMAGE, value: "registry.invalid/culvert/waypoint:0.2.0"}
         - {name: RUST_LOG, value: info}
         - {name: RUST_BACKTRACE, value: "1"}
         - {name: LOG_FORMAT, value: json}

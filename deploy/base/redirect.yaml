@@ -174,7 +174,7 @@ spec:
         appArmorProfile: {type: Unconfined}
       containers:
       - name: install-cni
-        image: culvert/redirect:0.1.0
+        image: registry.invalid/culvert/redirect:0.2.0
         args:
         - --source=kubernetes
         - --node-name=$(NODE_NAME)

@@ -3,7 +3,7 @@ apiVersion: v2
 name: culvert
 description: An ambient service mesh. Installs the same objects as deploy/base, configurable through values
 type: application
-# Both must equal the workspace version; a test checks this.
-version: 0.1.0
-appVersion: 0.1.0
+# `scripts/version --set` writes both.
+version: 0.2.0
+appVersion: 0.2.0
 kubeVersion: ">=1.30.0-0"

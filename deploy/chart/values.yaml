@@ -7,10 +7,12 @@ platform: ""
 
 image:
   # Images are REGISTRY/culvert/{istiod-lite,redirect,ztunnel,waypoint,ipam}. Also applies to the waypoints that the control
-  # plane deploys.
+  # plane deploys. Default: the registry of the release. A checkout has none.
   registry: ""
   # Tag of all images. Default: the chart's version.
   tag: ""
+  # By image, such as {ztunnel: "sha256:…"}. A digest takes precedence over the tag. A release has its own in digests.yaml.
+  digests: {}
   # Always, IfNotPresent or Never. If empty, the Kubernetes default applies.
   pullPolicy: ""
   # Names of Secrets. Each has to exist in istio-system and in every namespace that has a waypoint.
@@ -75,13 +77,26 @@ linkerd:
 # Mesh-wide settings, written to the key `mesh` of the ConfigMap `istio`: extensionProviders, trustDomainAliases, …
 # If empty, the chart creates no such ConfigMap and leaves an existing one unchanged.
 meshConfig: {}
+# Patches for the objects of all waypoints (istio-waypoint) or ingress gateways (istio), as in Istio's chart:
+#   istio-waypoint:
+#     deployment: {spec: {replicas: 2}}
+#     podDisruptionBudget: {spec: {minAvailable: 1}}
+# The other keys are service, serviceAccount and horizontalPodAutoscaler.
+gatewayClasses: {}
+podMonitor:
+  # Whether to create PodMonitors for the Prometheus Operator, whose CRD must exist.
+  enabled: false
+  # The labels by which your Prometheus selects them, such as {release: prometheus}.
+  labels: {}
+  # Default: that of your Prometheus.
+  interval: ""
 
 # Log level of all components, in RUST_LOG syntax.
 logLevel: info
 # For the node agent and ztunnel; {type: spc_t} on OpenShift.
 seLinuxOptions: {}
 
-# Istio's `global.*` values: docs/install.md lists the supported ones. Helm prints a warning for every other one.
+# Istio's `global.*` values: docs/install-options.md lists the supported ones. Helm prints a warning for every other one.
 
 # A `nodeSelector` adds to kubernetes.io/os=linux. The `tolerations` of a DaemonSet replace its default, which tolerates all
 # taints. A pod of the mesh must not run on a node that lacks the node agent or ztunnel. `env` adds environment variables
@@ -95,6 +110,9 @@ istiod:
   limits: {}
   nodeSelector: {}
   tolerations: []
+  affinity: {}
+  podLabels: {}
+  podAnnotations: {}
   env: {}
 
 cni:
@@ -111,17 +129,22 @@ cni:
   limits: {}
   nodeSelector: {}
   tolerations: []
+  affinity: {}
+  podLabels: {}
+  podAnnotations: {}
   env: {}
 
 ztunnel:
   # The time that a terminating pod has to move its connections to the new pod, and to drain those that cannot move.
   gracePeriodSeconds: 30
-  # With `networking.istio.io/tunnel: http`, pods of the mesh read ztunnel's metrics through HBONE.
-  podLabels: {}
   requests: {cpu: 200m, memory: 512Mi}
   limits: {}
   nodeSelector: {}
   tolerations: []
+  affinity: {}
+  # With `networking.istio.io/tunnel: http`, pods of the mesh read ztunnel's metrics through HBONE.
+  podLabels: {}
+  podAnnotations: {}
   env: {}
 
 # Address management (docs/reference/ipam.md). The names are those of Cilium's chart. Its top-level values are read
@@ -160,12 +183,18 @@ ipam:
     nodeSelector: {}
     # Added to those for a node without a pod network.
     tolerations: []
+    affinity: {}
+    podLabels: {}
+    podAnnotations: {}
     env: {}
   agent:
     requests: {cpu: 10m, memory: 32Mi}
     limits: {}
     nodeSelector: {}
     tolerations: []
+    affinity: {}
+    podLabels: {}
+    podAnnotations: {}
     env: {}
   cni:
     # Whether you provide the nodes' CNI configuration, for example to use ipam-cni with `bridge`. Needed for delegated-plugin.
@@ -212,6 +241,9 @@ ipam:
     limits: {}
     nodeSelector: {}
     tolerations: []
+    affinity: {}
+    podLabels: {}
+    podAnnotations: {}
     env: {}
   # The interfaces that may announce, such as [eth+]. All by default.
   devices: []
@@ -225,6 +257,9 @@ ipam:
     limits: {}
     nodeSelector: {}
     tolerations: []
+    affinity: {}
+    podLabels: {}
+    podAnnotations: {}
     env: {}
   cidrGroups:
     # Whether AuthorizationPolicies may refer to CiliumCIDRGroups. It does not need `ipam.enabled`.

@@ -267,7 +267,7 @@ spec:
       nodeSelector: {"kubernetes.io/os":"linux"}
       containers:
       - name: discovery
-        image: "culvert/istiod-lite:0.1.0"
+        image: "registry.invalid/culvert/istiod-lite:0.2.0"
         args:
         - --source=kubernetes
         - --state=/var/lib/istiod-lite
@@ -275,7 +275,7 @@ spec:
         - "--revision=culvert,default"
         env:
         - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-        - {name: WAYPOINT_IMAGE, value: "culvert/waypoint:0.1.0"}
+        - {name: WAYPOINT_IMAGE, value: "registry.invalid/culvert/waypoint:0.2.0"}
         - {name: RUST_LOG, value: "info"}
         - {name: RUST_BACKTRACE, value: "1"}
         - {name: LOG_FORMAT, value: json}
@@ -408,7 +408,7 @@ spec:
         appArmorProfile: {type: Unconfined}
       containers:
       - name: install-cni
-        image: "culvert/redirect:0.1.0"
+        image: "registry.invalid/culvert/redirect:0.2.0"
         args:
         - --source=kubernetes
         - --node-name=$(NODE_NAME)
@@ -570,7 +570,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
       - name: istio-proxy
-        image: "culvert/ztunnel:0.1.0"
+        image: "registry.invalid/culvert/ztunnel:0.2.0"
         args: [proxy, ztunnel]
         env:
         - {name: CA_ADDRESS, value: "istiod-culvert.istio-system.svc:15012"}

@@ -2,7 +2,9 @@
 //! Renders `deploy/chart` with Helm and `deploy` with kustomize. Both must produce the same objects, each value must
 //! change only its own fields, and invalid values must be rejected.
 
+mod embedded;
 mod ipam;
+mod pod_settings;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -56,7 +58,11 @@ fn helm_template(values: &[&str]) -> Result<Objects> {
     let home = tempfile::tempdir()?;
     let mut arguments = vec!["template", "culvert", CHART, "--namespace", "istio-system"];
     arguments.extend(values.iter().flat_map(|value| ["--set", value]));
-    by_name(parse_cached(&Helm.run(home.path(), &arguments)?)?)
+    let rendered = Helm
+        .run(home.path(), &arguments)
+        .and_then(|text| by_name(parse_cached(&text)?));
+    embedded::assert_same(values, &rendered);
+    rendered
 }
 
 /// Parses each distinct document once. Parsing takes longer than rendering, and most values change only one document.
@@ -198,7 +204,7 @@ fn every_value_changes_only_its_own_fields() -> Result<()> {
     check(&["image.registry=r.example:5000/mesh"], &moved)?;
     check(
         &["image.tag=edge"],
-        &images(&|name| format!("culvert/{name}:edge")),
+        &images(&|name| format!("registry.invalid/culvert/{name}:edge")),
     )?;
 
     check(
@@ -682,9 +688,9 @@ fn helm_lint_passes() -> Result<()> {
 
 /// Returns the installation guide's YAML block that starts with the line `first`.
 fn block(first: &str) -> Result<String> {
-    let text = std::fs::read_to_string(format!("{DEPLOY}/../docs/install.md"))?;
+    let text = std::fs::read_to_string(format!("{DEPLOY}/../docs/install-options.md"))?;
     let split = text.split_once(&format!("```yaml\n{first}\n"));
-    let (_, rest) = split.with_context(|| format!("install.md: no block `{first}`"))?;
+    let (_, rest) = split.with_context(|| format!("install-options.md: no block `{first}`"))?;
     Ok(rest.split("```").next().unwrap_or_default().to_owned())
 }
 

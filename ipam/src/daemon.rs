@@ -64,7 +64,9 @@ impl Context {
         let readiness = self.readiness.clone();
         let routes = routes
             .metrics(self.metrics.clone())
-            .get("/build", |_| text(StatusCode::OK, build_info::version!()))
+            .get("/build", |_| {
+                text(StatusCode::OK, ops::version::full(build_info::version!()))
+            })
             .get("/readyz", move |_| match readiness.report() {
                 Ok(body) => text(StatusCode::OK, body),
                 Err(body) => text(StatusCode::SERVICE_UNAVAILABLE, body),

@@ -41,7 +41,7 @@ pub fn main() -> ExitCode {
         Some("agent") => agent::DAEMON.main(operator::DAEMON.variables, agent::run),
         Some("operator") => operator::DAEMON.main(agent::DAEMON.variables, operator::run),
         Some("--version" | "-V") => {
-            println!("ipam {}", build_info::version!());
+            println!("ipam {}", ops::version::full(build_info::version!()));
             ExitCode::SUCCESS
         }
         Some("help" | "--help" | "-h") => {

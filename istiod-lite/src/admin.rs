@@ -31,7 +31,9 @@ pub(crate) fn monitoring(state: &SharedState, readiness: Readiness, metrics: Met
     Routes::new()
         .readiness(readiness)
         .metrics(metrics)
-        .get("/build", |_| text(StatusCode::OK, build_info::version!()))
+        .get("/build", |_| {
+            text(StatusCode::OK, ops::version::full(build_info::version!()))
+        })
         .get("/version", |_| text(StatusCode::OK, istioctl::VERSION))
         .get("/ready", move |_| match ready.report() {
             Ok(body) => text(StatusCode::OK, body),

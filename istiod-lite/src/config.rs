@@ -442,14 +442,19 @@ fn lease(reader: &mut Reader<'_>) -> LeaseTimes {
 }
 
 fn waypoint_pods(reader: &mut Reader<'_>) -> PodSettings {
-    let default_image = concat!("culvert/waypoint:", env!("CARGO_PKG_VERSION"));
+    let default_image = concat!(
+        "registry.invalid/culvert/waypoint:",
+        env!("CARGO_PKG_VERSION")
+    );
     let image = reader.optional("WAYPOINT_IMAGE");
     let pull_policy = reader.choice("WAYPOINT_IMAGE_PULL_POLICY");
     let is_openshift = reader.text_with_default("PLATFORM") == "openshift";
-    let key_exchange = reader.value("COMPLIANCE_POLICY", KeyExchange::parse);
+    let policy = reader.value("COMPLIANCE_POLICY", |policy| {
+        KeyExchange::parse(policy).map(|_| policy.to_owned())
+    });
     PodSettings {
         remote_trust_domains: reader.parse("REMOTE_TRUST_DOMAINS"),
-        is_post_quantum: key_exchange == KeyExchange::PostQuantum,
+        compliance_policy: (!policy.is_empty()).then_some(policy),
         image: image.unwrap_or_else(|| default_image.to_owned()),
         pull_policy: (!pull_policy.is_empty()).then_some(pull_policy),
         pull_secrets: reader.list("WAYPOINT_IMAGE_PULL_SECRETS"),

@@ -45,8 +45,9 @@ fn main() -> ExitCode {
 }
 
 fn run(config: Config) -> anyhow::Result<()> {
-    if config.waypoint_pods.is_post_quantum {
-        tls::install_provider(&CipherSuites::default(), KeyExchange::PostQuantum)?;
+    if let Some(policy) = &config.waypoint_pods.compliance_policy {
+        let key_exchange = KeyExchange::parse(policy).map_err(anyhow::Error::msg)?;
+        tls::install_provider(&CipherSuites::default(), key_exchange)?;
     }
     let metrics = Metrics::with_exposition(Exposition::Prometheus, Limits::default());
     metrics.install().context("metrics")?;

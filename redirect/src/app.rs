@@ -242,7 +242,9 @@ async fn serve_health(
 ) -> anyhow::Result<tokio::task::JoinHandle<()>> {
     let readiness = readiness.clone();
     let health = Routes::new()
-        .get("/build", |_| text(StatusCode::OK, build_info::version!()))
+        .get("/build", |_| {
+            text(StatusCode::OK, ops::version::full(build_info::version!()))
+        })
         .get("/healthz", |_| text(StatusCode::OK, "ok\n"))
         .get("/readyz", move |_| match readiness.report() {
             Ok(body) => text(StatusCode::OK, body),

@@ -52,8 +52,14 @@ fn main() -> ExitCode {
 
 /// `redirect preflight …`
 fn preflight() -> ExitCode {
-    let (text, passed) = preflight::run(&subcommand_arguments());
+    let arguments: preflight::Arguments = subcommand_arguments();
+    let (text, passed) = preflight::run(&arguments);
     print!("{text}");
+    if arguments.keep_running {
+        loop {
+            std::thread::park();
+        }
+    }
     if passed {
         ExitCode::SUCCESS
     } else {

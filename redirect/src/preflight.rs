@@ -60,6 +60,9 @@ pub struct Arguments {
     /// Output format
     #[arg(long, value_enum, default_value_t = Output::Table)]
     output: Output,
+    /// Do not exit after the report, so that a DaemonSet does not repeat it
+    #[arg(long)]
+    pub keep_running: bool,
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]

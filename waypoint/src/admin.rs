@@ -168,7 +168,7 @@ fn config_dump(
         (status.identity.to_string(), state)
     });
     let state = State {
-        version: build_info::version!().to_owned(),
+        version: ops::version::full(build_info::version!()).to_owned(),
         config: config.clone(),
         certificates: certificates.collect(),
         certificate_details,

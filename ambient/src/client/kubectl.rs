@@ -360,7 +360,7 @@ impl Cluster {
             .map_err(|error| self.error(arguments, format!("cannot read the output: {error}")))
     }
 
-    fn run(&self, arguments: &[&str], stdin: Option<&Value>) -> Result<Vec<u8>, Error> {
+    pub(crate) fn run(&self, arguments: &[&str], stdin: Option<&Value>) -> Result<Vec<u8>, Error> {
         match self.output(arguments, stdin)? {
             (output, None) => Ok(output),
             (_, Some(message)) => Err(self.error(arguments, message)),
@@ -368,7 +368,7 @@ impl Cluster {
     }
 
     /// Returns kubectl's stdout, and its error message if it fails.
-    fn output(
+    pub(crate) fn output(
         &self,
         arguments: &[&str],
         stdin: Option<&Value>,

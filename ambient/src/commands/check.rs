@@ -18,6 +18,7 @@ use serde_json::{Value, json};
 use time::OffsetDateTime;
 
 pub(crate) use self::command::{Arguments, findings, render, run};
+pub(crate) use self::nodes::preflight;
 use crate::client::admin;
 use crate::client::response::ConfigDump;
 use crate::commands::Scope;

@@ -19,9 +19,11 @@ use crate::client::admin::{AdminRequest, Error};
 use crate::client::concurrently;
 use crate::client::kubectl::{Cluster, NAMESPACES, name};
 use crate::client::port::Port;
+use crate::client::ztunnels::Ztunnels;
 use crate::kubernetes::{Object, Pod};
-use crate::output::{CommandResult, note};
+use crate::output::{CommandResult, Output, note};
 
+const DEFAULT_MAX_NODES: u16 = 3;
 const RETRY_INTERVAL: Duration = Duration::from_millis(500);
 
 #[derive(Debug, Subcommand)]
@@ -39,7 +41,7 @@ pub(crate) struct Arguments {
     #[arg(short, long, value_parser = name)]
     namespace: Option<String>,
     /// The most nodes that get a pod
-    #[arg(long, default_value_t = 3, value_parser = clap::value_parser!(u16).range(1..=500))]
+    #[arg(long, default_value_t = DEFAULT_MAX_NODES, value_parser = clap::value_parser!(u16).range(1..=500))]
     max_nodes: u16,
     /// How long to wait for the pods, and then for each group of checks to pass
     #[arg(long, default_value = "2m", value_parser = duration)]
@@ -52,6 +54,25 @@ pub(crate) struct Arguments {
 }
 
 pub(crate) fn run(Action::Test(arguments): &Action) -> CommandResult {
+    Ok(check::render(&findings(arguments)?, arguments.args.output))
+}
+
+pub(super) fn with_defaults(cluster: &Cluster, timeout: Duration) -> Result<Vec<Finding>, Error> {
+    let ztunnels = Ztunnels::of_cluster(cluster.clone(), chart::NAMESPACE.to_owned(), None);
+    let args = QueryArgs {
+        ztunnels,
+        output: Output::Table,
+    };
+    findings(&Arguments {
+        namespace: None,
+        max_nodes: DEFAULT_MAX_NODES,
+        timeout,
+        keep: false,
+        args,
+    })
+}
+
+fn findings(arguments: &Arguments) -> Result<Vec<Finding>, Error> {
     let ztunnels = &arguments.args.ztunnels;
     let cluster = &ztunnels.cluster;
     if !ztunnels.uses_cluster() {
@@ -101,7 +122,7 @@ pub(crate) fn run(Action::Test(arguments): &Action) -> CommandResult {
     {
         note(error);
     }
-    Ok(check::render(&findings?, arguments.args.output))
+    findings
 }
 
 struct Test<'t> {

@@ -67,7 +67,7 @@ pub(super) fn report(all: &[Component], format: Format, errors: &mut Vec<Error>)
     ));
     entries.sort_by(|a, b| (a.component, &a.version).cmp(&(b.component, &b.version)));
 
-    let client = build_info::version!();
+    let client = ops::version::full(build_info::version!());
     let mut rows = vec![vec!["client".to_owned(), client.to_owned()]];
     match format {
         Format::Table => {
@@ -105,8 +105,13 @@ fn version(component: &Component) -> Result<String, Error> {
             } else {
                 ""
             };
+            let module = if build.crypto_provider.contains("FIPS") {
+                format!(", {}", build.crypto_provider)
+            } else {
+                String::new()
+            };
             format!(
-                "{} (commit {:.12}{modified})",
+                "{} (commit {:.12}{modified}){module}",
                 build.version, build.git_revision
             )
         }

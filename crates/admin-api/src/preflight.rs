@@ -48,3 +48,6 @@ impl From<String> for Level {
         }
     }
 }
+
+/// The name of the check that the node has a primary CNI plugin.
+pub const CNI_CONFIGURATION: &str = "CNI configuration";

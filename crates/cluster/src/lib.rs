@@ -17,11 +17,14 @@
 
 mod api;
 mod client;
+// `ambient` also runs on macOS, which has no inotify.
+#[cfg(target_os = "linux")]
 mod directory;
 #[cfg(test)]
 mod format_v1;
 #[cfg(test)]
 mod format_v2;
+#[cfg(target_os = "linux")]
 #[doc(hidden)]
 pub mod fuzzing;
 pub mod lease;
@@ -31,6 +34,7 @@ pub mod status;
 
 pub use api::{Api, Key, Resource, Store, Watch, WatchSpec, WatchUpdate, percent_encode};
 pub use client::{Client, Connection, ConnectionError, Credentials, RequestError};
+#[cfg(target_os = "linux")]
 pub use directory::Directory;
 pub use kinds::{
     self, Batch, Diagnostic, Document, Documents, Event, Events, Kind, Object, ObjectKey, Severity,

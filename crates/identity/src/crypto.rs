@@ -3,7 +3,7 @@
 
 use std::sync::{Arc, OnceLock};
 
-use rustls::crypto::{CryptoProvider, aws_lc_rs};
+use rustls::crypto::{CryptoProvider, SupportedKxGroup, aws_lc_rs};
 use rustls::{NamedGroup, SupportedCipherSuite};
 
 /// Which key exchange groups a process offers and accepts.
@@ -14,6 +14,8 @@ pub enum KeyExchange {
     Any,
     /// X25519MLKEM768 only.
     PostQuantum,
+    /// P-256 and P-384, in a build whose algorithms are those of the FIPS module.
+    Fips,
 }
 
 impl KeyExchange {
@@ -25,10 +27,23 @@ impl KeyExchange {
         match policy {
             "" => Ok(Self::Any),
             "pqc" => Ok(Self::PostQuantum),
-            _ => Err(
-                "cannot be met: only pqc is supported, and this build is not FIPS validated"
+            "fips-140-3" if aws_lc_rs::default_provider().fips() => Ok(Self::Fips),
+            "fips-140-3" => Err(
+                "cannot be met: this build has no FIPS module; use one with the Cargo feature fips"
                     .to_owned(),
             ),
+            _ => Err(
+                "cannot be met: only pqc and, in a FIPS build, fips-140-3 are supported".to_owned(),
+            ),
+        }
+    }
+
+    fn groups(self) -> Vec<&'static dyn SupportedKxGroup> {
+        use aws_lc_rs::kx_group::{SECP256R1, SECP384R1, X25519, X25519MLKEM768};
+        match self {
+            Self::Any => vec![X25519MLKEM768, X25519, SECP256R1],
+            Self::PostQuantum => vec![X25519MLKEM768],
+            Self::Fips => vec![SECP256R1, SECP384R1],
         }
     }
 }
@@ -91,13 +106,9 @@ pub fn install_provider(
 }
 
 fn build(suites: &CipherSuites, key_exchange: KeyExchange) -> Arc<CryptoProvider> {
-    let mut kx_groups = vec![aws_lc_rs::kx_group::X25519MLKEM768];
-    if key_exchange == KeyExchange::Any {
-        kx_groups.extend([aws_lc_rs::kx_group::X25519, aws_lc_rs::kx_group::SECP256R1]);
-    }
     Arc::new(CryptoProvider {
         cipher_suites: suites.0.clone(),
-        kx_groups,
+        kx_groups: key_exchange.groups(),
         ..aws_lc_rs::default_provider()
     })
 }
@@ -107,14 +118,14 @@ pub fn provider() -> Arc<CryptoProvider> {
     Arc::clone(PROVIDER.get_or_init(|| build(&CipherSuites::default(), KeyExchange::default())))
 }
 
-/// The crypto provider for clients and backends outside the mesh. It has all of rustls's algorithms, unless the mesh's
-/// provider allows only the post-quantum key exchange.
+/// The crypto provider for clients and backends outside the mesh. It has all of rustls's algorithms, unless a
+/// compliance policy restricts the key exchange, as each does by leaving out X25519.
 pub fn public_provider() -> Arc<CryptoProvider> {
     let mut public = aws_lc_rs::default_provider();
     let groups = &provider().kx_groups;
     if groups
         .iter()
-        .all(|group| group.name() == NamedGroup::X25519MLKEM768)
+        .all(|group| group.name() != NamedGroup::X25519)
     {
         public.kx_groups.clone_from(groups);
     }
@@ -156,6 +167,15 @@ mod tests {
             let suites = provider.cipher_suites.iter().map(|suite| suite.suite());
             assert_eq!(suites.collect::<Vec<_>>(), expected, "{text}");
         }
+    }
+
+    #[test]
+    fn the_fips_policy_needs_the_fips_module() {
+        let has_module = ::aws_lc_rs::try_fips_mode().is_ok();
+        assert_eq!(
+            KeyExchange::parse("fips-140-3").ok(),
+            has_module.then_some(KeyExchange::Fips)
+        );
     }
 
     #[test]

@@ -20,15 +20,22 @@
 
 mod access;
 mod kubeconfig;
+#[cfg(target_os = "linux")]
 mod reader;
 mod secrets;
+#[cfg(target_os = "linux")]
 mod session;
+#[cfg(target_os = "linux")]
 mod status;
+#[cfg(target_os = "linux")]
 mod supervisor;
 
 pub use access::{CLUSTER_ANNOTATION, READER_ACCOUNT, SECRET_LABEL, SECRET_PREFIX, reader_rules};
 pub use kubeconfig::{Directories, Kubeconfig, KubeconfigError};
+#[cfg(target_os = "linux")]
 pub use reader::RemoteChange;
 pub use secrets::{MAX_CLUSTERS, check_cluster_name};
+#[cfg(target_os = "linux")]
 pub use status::Clusters;
+#[cfg(target_os = "linux")]
 pub use supervisor::{RemoteClusters, Settings};

@@ -24,4 +24,6 @@ pub mod program;
 pub mod serve;
 pub mod shutdown;
 pub mod task;
+pub mod version;
+#[cfg(target_os = "linux")]
 pub mod workers;

@@ -15,8 +15,10 @@
 
 mod cells;
 mod expiry;
+#[cfg(target_os = "linux")]
 mod handle_cache;
 mod process;
+#[cfg(target_os = "linux")]
 mod runtime;
 mod shares;
 mod text;
@@ -30,6 +32,7 @@ use metrics::{Counter, Gauge, Histogram, Key, KeyName, Metadata, Recorder, Share
 use parking_lot::RwLock;
 
 use cells::{CounterCell, GaugeCell, HistogramCell};
+#[cfg(target_os = "linux")]
 pub use handle_cache::HandleCache;
 use shares::Shares;
 pub use shares::namespace_of;

@@ -40,6 +40,7 @@ impl<C: Config> Program<C> {
     /// a single-threaded runtime reserved for control tasks; tasks still running when it returns are abandoned.
     pub fn run<E: Display>(self, app: impl AsyncFnOnce(C, Logs) -> Result<(), E>) -> ExitCode {
         let (name, version) = self.name;
+        let version = crate::version::full(version);
         match std::env::args().nth(1).as_deref() {
             None | Some("proxy") => self.run_proxy(app),
             Some("version" | "--version" | "-V") => {
@@ -72,7 +73,7 @@ impl<C: Config> Program<C> {
                 return ExitCode::FAILURE;
             }
         };
-        tracing::info!(version = self.name.1, "starting");
+        tracing::info!(version = crate::version::full(self.name.1), "starting");
         for (name, value) in config.effective() {
             tracing::info!(name, value, "configuration");
         }

@@ -12,25 +12,25 @@ more that only describe what Culvert always does. */ -}}
   "extraConfig" "azure" "alibabacloud" "bgpControlPlane" "operator" "extraArgs" "kubeProxyReplacement"
   "k8sNetworkPolicy" "policyEnforcementMode"
   | deepCopy }}
-{{- with pick .Values.cni "customConf" "chainingMode" }}{{ $_ := set $cilium "cni" . }}{{ end }}
-{{- with $cilium.operator }}{{ $_ := merge . (.resources | default dict) }}{{ end }}
+{{- with pick .Values.cni "customConf" "chainingMode" }}{{ $cilium = set $cilium "cni" . }}{{ end }}
+{{- with $cilium.operator }}{{ $cilium = set $cilium "operator" (merge . (.resources | default dict)) }}{{ end }}
 
 {{- /* Cilium has no direct routes by default, and uses the tunnel without them. */}}
 {{- if and (eq (toString $cilium.routingMode) "native") (not (hasKey $cilium "autoDirectNodeRoutes")) }}
-{{- $_ := set $cilium "autoDirectNodeRoutes" false }}
+{{- $cilium = set $cilium "autoDirectNodeRoutes" false }}
 {{- end }}
 {{- $values = mergeOverwrite $values $cilium }}
-{{- if eq (toString $values.policyEnforcementMode) "never" }}{{ $_ := set $values "k8sNetworkPolicy" (dict "enabled" false) }}{{ end }}
-{{- if not $values.tunnelPort }}{{ $_ := unset $values "tunnelPort" }}{{ end }}
+{{- if eq (toString $values.policyEnforcementMode) "never" }}{{ $values = set $values "k8sNetworkPolicy" (dict "enabled" false) }}{{ end }}
+{{- if not $values.tunnelPort }}{{ $values = unset $values "tunnelPort" }}{{ end }}
 {{- $clouds := list "eni" "azure" "alibabacloud" }}
 {{- range $cloud := $clouds }}
 {{- if dig $cloud "enabled" false $values }}
 {{- if ne ($values.mode | default $cloud) $cloud }}{{ fail (printf "%s.enabled needs ipam.mode=%s" $cloud $cloud) }}{{ end }}
-{{- $_ := set $values "mode" $cloud }}
+{{- $values = set $values "mode" $cloud }}
 {{- end }}
 {{- end }}
 {{- if and (eq (toString $cilium.autoDirectNodeRoutes) "false") (not $values.routingMode) (not (has $values.mode (append $clouds "delegated-plugin"))) }}
-{{- $_ := set $values "routingMode" "tunnel" }}
+{{- $values = set $values "routingMode" "tunnel" }}
 {{- end }}
 
 {{- /* Cilium has no switch for address management, so its values turn it on. */}}
@@ -46,7 +46,7 @@ more that only describe what Culvert always does. */ -}}
 {{- if and .Release.IsUpgrade (not (lookup "v1" "ServiceAccount" "istio-system" "ipam-operator")) }}
 {{- fail "these values would add address management to a running cluster: set ipam.enabled to true or false" }}
 {{- end }}
-{{- $_ := set $values "enabled" true }}
+{{- $values = set $values "enabled" true }}
 {{- end }}
 
 {{- if and (eq (toString $values.kubeProxyReplacement) "true") (lookup "v1" "Namespace" "" "kube-system") (not (lookup "apps/v1" "DaemonSet" "kube-system" "kube-proxy")) }}
@@ -57,14 +57,14 @@ more that only describe what Culvert always does. */ -}}
 {{- $config := dict }}
 {{- if $values.readCiliumConfig }}{{ $config = dig "data" dict (lookup "v1" "ConfigMap" "kube-system" "cilium-config") }}{{ end }}
 {{- $config = mergeOverwrite $config ($values.extraConfig | default dict) }}
-{{- $_ := set $values "mode" (($values.extraConfig).ipam | default $values.mode | default $config.ipam) }}
+{{- $values = set $values "mode" (($values.extraConfig).ipam | default $values.mode | default $config.ipam) }}
 {{- if and $values.readCiliumConfig (not $values.mode) }}
 {{- fail "ipam.readCiliumConfig: Helm cannot read the key ipam of the ConfigMap kube-system/cilium-config, so set ipam.mode too" }}
 {{- end }}
 {{- range $key, $part := dict "enable-l2-announcements" "l2announcements" "enable-bgp-control-plane" "bgpControlPlane" "enable-node-ipam" "nodeIPAM" }}
-{{- if eq (toString (get $config $key)) "true" }}{{ $_ := mergeOverwrite $values (dict $part (dict "enabled" true)) }}{{ end }}
+{{- if eq (toString (get $config $key)) "true" }}{{ $values = mergeOverwrite $values (dict $part (dict "enabled" true)) }}{{ end }}
 {{- end }}
-{{- if eq (toString (get $config "custom-cni-conf")) "true" }}{{ $_ := set $values "cni" (dict "customConf" true) }}{{ end }}
+{{- if eq (toString (get $config "custom-cni-conf")) "true" }}{{ $values = set $values "cni" (dict "customConf" true) }}{{ end }}
 {{- toJson $values }}
 {{- end }}
 
@@ -73,13 +73,13 @@ that are for other workloads. */ -}}
 {{- define "culvert.ipam.extraConfig" -}}
 {{- $values := index . 0 }}
 {{- $config := dict }}
-{{- range $key, $value := $values.extraConfig }}{{ $_ := set $config $key (include "culvert.ipam.text" $value) }}{{ end }}
+{{- range $key, $value := $values.extraConfig }}{{ $config = set $config $key (include "culvert.ipam.text" $value) }}{{ end }}
 {{- range index . 1 }}
 {{- $flag := trimPrefix "--" . | splitn "=" 2 }}
-{{- $_ := set $config $flag._0 (dig "_1" "true" ($flag | toJson | fromJson)) }}
+{{- $config = set $config $flag._0 (dig "_1" "true" ($flag | toJson | fromJson)) }}
 {{- end }}
 {{- range index . 2 }}
-{{- if or $values.readCiliumConfig (hasKey $config .) }}{{ $_ := set $config . "" }}{{ end }}
+{{- if or $values.readCiliumConfig (hasKey $config .) }}{{ $config = set $config . "" }}{{ end }}
 {{- end }}
 {{- toJson (omit $config "ipam") }}
 {{- end }}

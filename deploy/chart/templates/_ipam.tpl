@@ -123,18 +123,18 @@
 {{- $agentEnv := dict "CILIUM_IPAM" $mode }}
 {{- if (.Values.networkPolicy).passTunnels }}
 {{- if not .Values.networkPolicy.enforce }}{{ fail "networkPolicy.passTunnels needs networkPolicy.enforce=true: otherwise the tunnels would open every port of mesh pods" }}{{ end }}
-{{- $_ := set $agentEnv "CILIUM_MESH_ENFORCES_NETWORK_POLICY" "true" }}
+{{- $agentEnv = set $agentEnv "CILIUM_MESH_ENFORCES_NETWORK_POLICY" "true" }}
 {{- end }}
 {{- range $value, $name := dict "subscriptionID" "SUBSCRIPTION_ID" "resourceGroup" "RESOURCE_GROUP" "tenantID" "TENANT_ID" "clientID" "CLIENT_ID" }}
-{{- with dig "azure" $value "" $values }}{{ $_ := set $operatorEnv (print "AZURE_" $name) . }}{{ end }}
+{{- with dig "azure" $value "" $values }}{{ $operatorEnv = set $operatorEnv (print "AZURE_" $name) . }}{{ end }}
 {{- end }}
 {{- if and (eq $mode "cluster-pool") $ipv4 }}
-{{- $_ := set $operatorEnv "CILIUM_CLUSTER_POOL_IPV4_CIDR" ($operator.clusterPoolIPv4PodCIDRList | default "10.0.0.0/8") }}
-{{- $_ := set $operatorEnv "CILIUM_CLUSTER_POOL_IPV4_MASK_SIZE" ($operator.clusterPoolIPv4MaskSize | default 24) }}
+{{- $operatorEnv = set $operatorEnv "CILIUM_CLUSTER_POOL_IPV4_CIDR" ($operator.clusterPoolIPv4PodCIDRList | default "10.0.0.0/8") }}
+{{- $operatorEnv = set $operatorEnv "CILIUM_CLUSTER_POOL_IPV4_MASK_SIZE" ($operator.clusterPoolIPv4MaskSize | default 24) }}
 {{- end }}
 {{- if and (eq $mode "cluster-pool") $ipv6 }}
-{{- $_ := set $operatorEnv "CILIUM_CLUSTER_POOL_IPV6_CIDR" ($operator.clusterPoolIPv6PodCIDRList | default "fd00::/104") }}
-{{- $_ := set $operatorEnv "CILIUM_CLUSTER_POOL_IPV6_MASK_SIZE" ($operator.clusterPoolIPv6MaskSize | default 120) }}
+{{- $operatorEnv = set $operatorEnv "CILIUM_CLUSTER_POOL_IPV6_CIDR" ($operator.clusterPoolIPv6PodCIDRList | default "fd00::/104") }}
+{{- $operatorEnv = set $operatorEnv "CILIUM_CLUSTER_POOL_IPV6_MASK_SIZE" ($operator.clusterPoolIPv6MaskSize | default 120) }}
 {{- end }}
 {{- range $family := list "IPv4" "IPv6" }}
 {{- $prefix := print "CILIUM_CLUSTER_POOL_" (upper $family) }}
@@ -143,14 +143,14 @@
 {{- $native := print (lower $family) "NativeRoutingCIDR" }}
 {{- if and $values.nativeRoutingCIDRFromClusterPool (not (get $values $native)) }}
 {{- if contains " " (join " " .) }}{{ fail (printf "nativeRoutingCIDRFromClusterPool needs a single %s range: set %s" $family $native) }}{{ end }}
-{{- $_ := set $values $native . }}
+{{- $values = set $values $native . }}
 {{- end }}
 {{- end }}
 {{- end }}
 {{- /* A variable would override the ConfigMap. */}}
 {{- range $name, $default := dict "IPV4_CIDR" "10.0.0.0/8" "IPV4_MASK_SIZE" "24" "IPV6_CIDR" "fd00::/104" "IPV6_MASK_SIZE" "120" }}
 {{- $name = print "CILIUM_CLUSTER_POOL_" $name }}
-{{- if and $values.readCiliumConfig (eq (include "culvert.ipam.text" (get $operatorEnv $name)) $default) }}{{ $_ := unset $operatorEnv $name }}{{ end }}
+{{- if and $values.readCiliumConfig (eq (include "culvert.ipam.text" (get $operatorEnv $name)) $default) }}{{ $operatorEnv = unset $operatorEnv $name }}{{ end }}
 {{- end }}
 {{- $pools := list }}
 {{- range $name, $pool := $operator.autoCreateCiliumPodIPPools }}
@@ -166,10 +166,10 @@
 {{- if and $pools $enabled (ne $mode "multi-pool") }}
 {{- fail "ipam.operator.autoCreateCiliumPodIPPools needs ipam.mode=multi-pool" }}
 {{- else if $pools }}
-{{- $_ := set $operatorEnv "CILIUM_AUTO_CREATE_CILIUM_POD_IP_POOLS" $pools }}
+{{- $operatorEnv = set $operatorEnv "CILIUM_AUTO_CREATE_CILIUM_POD_IP_POOLS" $pools }}
 {{- end }}
 {{- if not (dig "cni" "customConf" false $values) }}
-{{- $_ := set $agentEnv "CILIUM_WRITE_CNI_CONF_WHEN_READY" "/host/etc/cni/net.d/10-culvert.conflist" }}
+{{- $agentEnv = set $agentEnv "CILIUM_WRITE_CNI_CONF_WHEN_READY" "/host/etc/cni/net.d/10-culvert.conflist" }}
 {{- end }}
 
 {{- $l2Key := "enable-l2-announcements" }}
@@ -217,19 +217,19 @@ workload's values, its rows, its other variables, its flags, and the keys of Cil
 {{- $value := $values }}
 {{- range splitList "." (first $row) }}{{ $value = kindIs "map" $value | ternary $value dict | dig . "" }}{{ end }}
 {{- $text := include "culvert.ipam.text" $value }}
-{{- if and $text (ne $text (last $row)) }}{{ $_ := set $env (print "CILIUM_" (index $row 1)) $text }}{{ end }}
+{{- if and $text (ne $text (last $row)) }}{{ $env = set $env (print "CILIUM_" (index $row 1)) $text }}{{ end }}
 {{- end }}
-{{- range $name, $value := index . 3 }}{{ $_ := set $env $name (include "culvert.ipam.text" $value) }}{{ end }}
-{{- with $values.k8sServiceHost }}{{ $_ := set $env "KUBERNETES_SERVICE_HOST" . }}{{ end }}
-{{- with $values.k8sServicePort }}{{ $_ := set $env "KUBERNETES_SERVICE_PORT" (toString .) }}{{ end }}
-{{- if $values.readCiliumConfig }}{{ $_ := set $env "CILIUM_CONFIG_MAP" "cilium-config" }}{{ end }}
+{{- range $name, $value := index . 3 }}{{ $env = set $env $name (include "culvert.ipam.text" $value) }}{{ end }}
+{{- with $values.k8sServiceHost }}{{ $env = set $env "KUBERNETES_SERVICE_HOST" . }}{{ end }}
+{{- with $values.k8sServicePort }}{{ $env = set $env "KUBERNETES_SERVICE_PORT" (toString .) }}{{ end }}
+{{- if $values.readCiliumConfig }}{{ $env = set $env "CILIUM_CONFIG_MAP" "cilium-config" }}{{ end }}
 {{- with include "culvert.ipam.extraConfig" (list $values (index . 4) (index . 5)) | fromJson }}
-{{- range $key, $value := . }}{{ if $value }}{{ $_ := unset $env (print "CILIUM_" (upper $key | replace "-" "_")) }}{{ end }}{{ end }}
-{{- $_ := set $env "CILIUM_EXTRA_CONFIG" (toJson .) }}
+{{- range $key, $value := . }}{{ if $value }}{{ $env = unset $env (print "CILIUM_" (upper $key | replace "-" "_")) }}{{ end }}{{ end }}
+{{- $env = set $env "CILIUM_EXTRA_CONFIG" (toJson .) }}
 {{- end }}
-{{- range $name, $value := $workload.env }}{{ $_ := set $env $name (include "culvert.ipam.text" $value) }}{{ end }}
-{{- $_ := set $workload "env" $env }}
-{{- $_ := set $workload "requests" ($workload.requests | default (dict "cpu" "10m" "memory" "32Mi")) }}
+{{- range $name, $value := $workload.env }}{{ $env = set $env $name (include "culvert.ipam.text" $value) }}{{ end }}
+{{- $workload = set $workload "env" $env }}
+{{- $workload = set $workload "requests" ($workload.requests | default (dict "cpu" "10m" "memory" "32Mi")) }}
 {{- toJson $workload }}
 {{- end }}
 

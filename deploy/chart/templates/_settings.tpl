@@ -1,5 +1,16 @@
 {{- /* SPDX-License-Identifier: Apache-2.0 */ -}}
 
+{{- /* `ambient install` renders these templates too. There `set`, `unset` and `merge` return a copy, so assign their result. */ -}}
+
+{{- /* The full name of an image. The arguments are the context and its short name. No one can own the default registry, which a
+release replaces with its own. */ -}}
+{{- define "culvert.image" -}}
+{{- $root := first . }}
+{{- $image := $root.Values.image }}
+{{- $image.registry | default "registry.invalid" }}/culvert/{{ last . }}:{{ $image.tag | default $root.Chart.AppVersion }}
+{{- with get ($image.digests | default dict) (last .) }}@{{ . }}{{ end }}
+{{- end }}
+
 {{- /* Settings derived from several values, as JSON. A value that is newer than the first release may be missing:
 `helm upgrade --reuse-values` does not add new defaults. */ -}}
 {{- define "culvert.settings" -}}
@@ -32,7 +43,7 @@
 {{- range $name, $default := dict "netDir" "/etc/cni/net.d" "binDir" "/opt/cni/bin" "netnsDir" "/var/run/netns" }}
 {{- $given := get $chosen $name | default $default }}
 {{- if or (ne $given $default) (not (hasKey $folders $name)) }}
-{{- $_ := set $folders $name $given }}
+{{- $folders = set $folders $name $given }}
 {{- end }}
 {{- end }}
 
@@ -91,8 +102,8 @@ WARNING: k8sClientRateLimit has no effect: the agents do not limit their request
 {{- $given := dict }}
 {{- range $key, $value := .Values.global }}
 {{- if and (has $key (list "proxy" "multiCluster")) (kindIs "map" $value) }}
-{{- range $inner, $value := $value }}{{ $_ := set $given (print $key "." $inner) $value }}{{ end }}
-{{- else }}{{ $_ := set $given $key $value }}{{ end }}
+{{- range $inner, $value := $value }}{{ $given = set $given (print $key "." $inner) $value }}{{ end }}
+{{- else }}{{ $given = set $given $key $value }}{{ end }}
 {{- end }}
 {{- range $key, $value := $given }}
 {{- $matches := or (and (eq $key "platform") (has $value $platforms)) (and (eq $key "istioNamespace") (eq (toString $value) "istio-system")) }}

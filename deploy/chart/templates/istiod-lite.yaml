@@ -289,10 +289,23 @@ spec:
         {{- end }}
         istio.io/dataplane-mode: none
         sidecar.istio.io/inject: "false"
+        {{- range $key, $value := .Values.istiod.podLabels }}
+        {{ toJson $key }}: {{ toJson $value }}
+        {{- end }}
       annotations:
+        {{- if not (hasKey (.Values.istiod.podAnnotations | default dict) "prometheus.io/scrape") }}
         prometheus.io/scrape: "true"
+        {{- end }}
+        {{- if not (hasKey (.Values.istiod.podAnnotations | default dict) "prometheus.io/port") }}
         prometheus.io/port: "15014"
+        {{- end }}
+        {{- range $key, $value := .Values.istiod.podAnnotations }}
+        {{ toJson $key }}: {{ toJson $value }}
+        {{- end }}
     spec:
+      {{- with .Values.istiod.affinity }}
+      affinity: {{ toJson . }}
+      {{- end }}
       serviceAccountName: istiod{{ $suffix }}
       # Under node pressure, other pods are evicted first: without the control plane, new pods get no certificate.
       priorityClassName: system-cluster-critical
@@ -324,7 +337,7 @@ spec:
       {{- end }}
       containers:
       - name: discovery
-        image: "{{ with .Values.image.registry }}{{ . }}/{{ end }}culvert/istiod-lite:{{ .Values.image.tag | default .Chart.AppVersion }}"
+        image: {{ include "culvert.image" (list $ "istiod-lite") | quote }}
         {{- with $settings.pullPolicy }}
         imagePullPolicy: {{ quote . }}
         {{- end }}
@@ -349,7 +362,7 @@ spec:
         # This replica's holder identity in the Lease.
         - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
         # The image deployed for Gateways of class istio-waypoint and istio.
-        - {name: WAYPOINT_IMAGE, value: "{{ with .Values.image.registry }}{{ . }}/{{ end }}culvert/waypoint:{{ .Values.image.tag | default .Chart.AppVersion }}"}
+        - {name: WAYPOINT_IMAGE, value: {{ include "culvert.image" (list $ "waypoint") | quote }}}
         {{- with $settings.pullSecrets }}
         - {name: WAYPOINT_IMAGE_PULL_SECRETS, value: {{ join "," . | quote }}}
         {{- end }}

@@ -157,10 +157,23 @@ spec:
         k8s-app: istio-cni-node{{ $suffix }}
         istio.io/dataplane-mode: none
         sidecar.istio.io/inject: "false"
+        {{- range $key, $value := .Values.cni.podLabels }}
+        {{ toJson $key }}: {{ toJson $value }}
+        {{- end }}
       annotations:
+        {{- if not (hasKey (.Values.cni.podAnnotations | default dict) "prometheus.io/scrape") }}
         prometheus.io/scrape: "true"
+        {{- end }}
+        {{- if not (hasKey (.Values.cni.podAnnotations | default dict) "prometheus.io/port") }}
         prometheus.io/port: "{{ $settings.metricsPort }}"
+        {{- end }}
+        {{- range $key, $value := .Values.cni.podAnnotations }}
+        {{ toJson $key }}: {{ toJson $value }}
+        {{- end }}
     spec:
+      {{- with .Values.cni.affinity }}
+      affinity: {{ toJson . }}
+      {{- end }}
       serviceAccountName: istio-cni{{ $suffix }}
       priorityClassName: system-node-critical
       # The agent programs the host's rules, and its own start must not depend on a CNI plugin.
@@ -188,7 +201,7 @@ spec:
       {{- end }}
       containers:
       - name: install-cni
-        image: "{{ with .Values.image.registry }}{{ . }}/{{ end }}culvert/redirect:{{ .Values.image.tag | default .Chart.AppVersion }}"
+        image: {{ include "culvert.image" (list $ "redirect") | quote }}
         {{- with $settings.pullPolicy }}
         imagePullPolicy: {{ quote . }}
         {{- end }}

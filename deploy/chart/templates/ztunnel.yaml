@@ -34,18 +34,29 @@ spec:
         istio.io/dataplane-mode: none
         sidecar.istio.io/inject: "false"
         {{- range $key, $value := .Values.ztunnel.podLabels }}
-        {{ quote $key }}: {{ quote $value }}
+        {{ toJson $key }}: {{ toJson $value }}
         {{- end }}
       annotations:
+        {{- if not (hasKey (.Values.ztunnel.podAnnotations | default dict) "prometheus.io/scrape") }}
         prometheus.io/scrape: "true"
+        {{- end }}
+        {{- if not (hasKey (.Values.ztunnel.podAnnotations | default dict) "prometheus.io/port") }}
         prometheus.io/port: "15020"
+        {{- end }}
+        {{- range $key, $value := .Values.ztunnel.podAnnotations }}
+        {{ toJson $key }}: {{ toJson $value }}
+        {{- end }}
     spec:
+      {{- with .Values.ztunnel.affinity }}
+      affinity: {{ toJson . }}
+      {{- end }}
       serviceAccountName: ztunnel{{ $suffix }}
       priorityClassName: system-node-critical
       # The time to move open connections to the new pod, and to drain those that cannot move.
       terminationGracePeriodSeconds: {{ .Values.ztunnel.gracePeriodSeconds }}
       nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") (.Values.ztunnel.nodeSelector | default dict) | toJson }}
       {{- if $settings.labelledNodes }}
+      {{- if .Values.ztunnel.affinity }}{{ fail "ztunnel.affinity needs allNodes=true: until then, node labels select the nodes" }}{{ end }}
       affinity:
         nodeAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -71,7 +82,7 @@ spec:
       {{- end }}
       containers:
       - name: istio-proxy
-        image: "{{ with .Values.image.registry }}{{ . }}/{{ end }}culvert/ztunnel:{{ .Values.image.tag | default .Chart.AppVersion }}"
+        image: {{ include "culvert.image" (list $ "ztunnel") | quote }}
         {{- with $settings.pullPolicy }}
         imagePullPolicy: {{ quote . }}
         {{- end }}

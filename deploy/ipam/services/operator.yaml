@@ -90,7 +90,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
       - name: ipam
-        image: culvert/ipam:0.1.0
+        image: registry.invalid/culvert/ipam:0.2.0
         args: [operator]
         env:
         - {name: CILIUM_IPAM, value: none}

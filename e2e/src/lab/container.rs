@@ -33,13 +33,12 @@ impl BinaryPaths {
         }
     }
 
-    /// The binary and leading arguments for an image `culvert/…`, with any tag.
+    /// The binary and leading arguments for an image `culvert/…`, with any registry and tag.
     pub(crate) fn for_image(
         &self,
         image: &str,
     ) -> Result<Option<(PathBuf, &'static [&'static str])>> {
-        let name = image.split_once(':').map_or(image, |(name, _version)| name);
-        let arguments: &[&str] = match name.strip_prefix("culvert/") {
+        let arguments: &[&str] = match own_image(image) {
             Some("app") => &["serve"],
             Some("load") => &["traffic", "load", "--forever"],
             Some("client") => &["traffic"],
@@ -151,6 +150,13 @@ impl ProcessSpec {
     }
 }
 
+/// The short name of one of Culvert's images.
+fn own_image(image: &str) -> Option<&str> {
+    let mut segments = image.rsplit('/');
+    let name = segments.next()?.split([':', '@']).next()?;
+    (segments.next()? == "culvert").then_some(name)
+}
+
 #[cfg(test)]
 mod tests {
     use serde_json::Value;
@@ -173,7 +179,7 @@ mod tests {
         });
         let has_image = |container: &Value| {
             let name = container["image"].as_str().unwrap_or_default();
-            name.split(':').next() == Some(image)
+            own_image(name) == own_image(image)
         };
         let strings = |value: &Value| -> Vec<String> {
             serde_json::from_value(value.clone()).unwrap_or_default()

@@ -127,8 +127,12 @@ mod tests {
             }
         }
         images.sort_unstable();
-        let expected = ["istiod-lite", "redirect", "waypoint", "ztunnel"]
-            .map(|name| format!("culvert/{name}:{}", env!("CARGO_PKG_VERSION")));
+        let expected = ["istiod-lite", "redirect", "waypoint", "ztunnel"].map(|name| {
+            format!(
+                "registry.invalid/culvert/{name}:{}",
+                env!("CARGO_PKG_VERSION")
+            )
+        });
         assert_eq!(images, expected);
     }
 

@@ -40,7 +40,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("ipam-core", "kinds"),
     (
         "ambient",
-        "attributes ipam-core linkerd-inject linkerd-policy multicluster model cluster kinds http-client ops admin-api network-policy",
+        "attributes chart ipam-core linkerd-inject linkerd-policy multicluster model cluster kinds http-client ops admin-api network-policy",
     ),
     (
         "l7-proxy",
@@ -74,6 +74,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("wasm-fetch", "http-client proto"),
     ("http-client", "ops"),
     ("nftables", "capture"),
+    ("chart", ""),
     ("cni-plugin", ""),
     ("admin-api", ""),
     ("kinds", "network-policy"),
@@ -103,6 +104,7 @@ const ALLOWED_IN_TESTS: &[(&str, &str)] = &[
 const PURE_CRATES: &[&str] = &[
     "admin-api",
     "attributes",
+    "chart",
     "ipam-core",
     "kinds",
     "l7-rules",

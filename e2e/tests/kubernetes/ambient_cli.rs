@@ -523,12 +523,12 @@ async fn check_reports_missing_and_unready_components() -> Result<()> {
     let (code, installed) = check("table")?;
     let expected = format!(
         "control plane
-  warn  1 of 2 replicas are ready (culvert/istiod-lite:{version})
+  warn  1 of 2 replicas are ready (registry.invalid/culvert/istiod-lite:{version})
 node agents
-  ok    ready on 3 of 3 nodes (culvert/redirect:{version})
+  ok    ready on 3 of 3 nodes (registry.invalid/culvert/redirect:{version})
   warn  2 of 3 nodes have this version
 ztunnels
-  ok    ready on 3 of 3 nodes (culvert/ztunnel:{version})
+  ok    ready on 3 of 3 nodes (registry.invalid/culvert/ztunnel:{version})
   warn  2 of 3 nodes have this version
 waypoints
   warn  shop/late is not ready: ambient waypoint status late -n shop

@@ -17,6 +17,7 @@ mod format_v2;
 mod helm;
 mod in_cluster;
 mod ingress;
+mod install;
 mod kind_suite;
 mod lab;
 mod leader;

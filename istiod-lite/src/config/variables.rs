@@ -147,7 +147,7 @@ const VARIABLES: &[Variable] = &[
     variable("NAMESPACE_BUDGET_MIB", "32", "MiB of proxy configuration that the objects of one namespace may expand to")
         .flag("namespace-budget-mib"),
     variable("WAYPOINT_IMAGE", "",
-        "Container image of deployed waypoints and ingress gateways; by default culvert/waypoint of this version")
+        "Container image of deployed waypoints and ingress gateways; by default registry.invalid/culvert/waypoint of this version")
         .flag("waypoint-image"),
     variable("WAYPOINT_IMAGE_PULL_POLICY", "",
         "Pull policy of that image; by default Kubernetes chooses")
@@ -155,7 +155,7 @@ const VARIABLES: &[Variable] = &[
     variable("WAYPOINT_IMAGE_PULL_SECRETS", "",
         "Secrets to pull that image with, in each Gateway's namespace, separated by commas")
         .flag("waypoint-image-pull-secrets"),
-    variable("COMPLIANCE_POLICY", "", "With `pqc`, the xDS, CA and webhook ports accept only X25519MLKEM768, and deployed proxies get the same variable")
+    variable("COMPLIANCE_POLICY", "", "With `pqc`, the xDS, CA and webhook ports accept only X25519MLKEM768. With `fips-140-3`, which needs a FIPS build, only P-256 and P-384. Deployed proxies get the same variable")
         .flag("compliance-policy"),
     variable("PLATFORM", "",
         "The cluster's platform; on `openshift` waypoints get no fixed user and group ID").flag("platform"),

@@ -30,7 +30,7 @@ pub(crate) fn has_own_pod_network(files: &CniFiles, owned_file: &str) -> bool {
 
 /// Checks that there is a primary CNI configuration that the plugin can be chained to.
 pub(crate) fn primary(files: &CniFiles, mode: InstallMode, owned_file: &str) -> Finding {
-    const CHECK: &str = "CNI configuration";
+    const CHECK: &str = admin_api::preflight::CNI_CONFIGURATION;
     let configs = match files {
         Ok(configs) => configs,
         Err(cause) => {
@@ -78,7 +78,7 @@ pub(crate) fn primary(files: &CniFiles, mode: InstallMode, owned_file: &str) -> 
             Finding::problem(CHECK, Level::Failure, error.to_string(), change)
         }
         Err(error @ conflist::NotInstalled::NoPrimary(_)) => {
-            let change = "install the cluster's CNI first, or set its directory with --cni-net-dir";
+            let change = "install the cluster's CNI first, or set its directory with --cni-net-dir, or with the chart's platform or cni.netDir";
             Finding::problem(CHECK, Level::Failure, error.to_string(), change)
         }
     }

@@ -296,7 +296,7 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "COMPLIANCE_POLICY",
         "",
-        "pqc: only the key exchange X25519MLKEM768, with peers, the control plane, a gateway's clients and TLS backends",
+        "pqc: only the key exchange X25519MLKEM768, with peers, the control plane, a gateway's clients and TLS backends. fips-140-3: only P-256 and P-384; needs a FIPS build",
     ),
     variable(
         "MESH_CIPHER_SUITES",

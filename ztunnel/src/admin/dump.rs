@@ -134,7 +134,7 @@ fn version(admin: &AdminState) -> Version {
         build_status: build_info::build_status!().to_owned(),
         build_profile: profile.to_owned(),
         istio_version: admin.istio_version.to_string(),
-        crypto_provider: "aws-lc-rs".to_owned(),
+        crypto_provider: ops::version::fips_module().unwrap_or_else(|| "aws-lc-rs".to_owned()),
     }
 }
 

@@ -129,7 +129,7 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "COMPLIANCE_POLICY",
         "",
-        "pqc: only the key exchange X25519MLKEM768, with peers and the control plane",
+        "pqc: only the key exchange X25519MLKEM768, with peers and the control plane. fips-140-3: only P-256 and P-384; needs a FIPS build",
     ),
     variable(
         "MESH_CIPHER_SUITES",

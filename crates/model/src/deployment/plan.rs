@@ -67,8 +67,8 @@ pub struct PodSettings {
     pub pull_secrets: Vec<String>,
     /// The user and group ID; None where the platform assigns them, as OpenShift does.
     pub user: Option<u32>,
-    /// Whether the proxies allow only the post-quantum key exchange.
-    pub is_post_quantum: bool,
+    /// The proxies' `COMPLIANCE_POLICY`.
+    pub compliance_policy: Option<String>,
     /// The other trust domains whose clients the proxies accept.
     pub remote_trust_domains: spiffe::RemoteTrustDomains,
 }
@@ -497,8 +497,8 @@ fn container(common: &CommonMetadata, settings: &WaypointSettings) -> Value {
     ]
     .map(|(name, path)| json!({"name": name, "valueFrom": {"fieldRef": {"fieldPath": path}}}));
     let mut env: Vec<Value> = literal.into_iter().chain(downward_api).collect();
-    if settings.pods.is_post_quantum {
-        env.push(json!({"name": "COMPLIANCE_POLICY", "value": "pqc"}));
+    if let Some(policy) = &settings.pods.compliance_policy {
+        env.push(json!({"name": "COMPLIANCE_POLICY", "value": policy}));
     }
     let domains = &settings.pods.remote_trust_domains;
     if !domains.is_empty() {

@@ -36,7 +36,7 @@ impl CommandLine {
         mut variables: BTreeMap<String, String>,
     ) -> Result<BTreeMap<String, String>, clap::Error> {
         let matches = Command::new(self.name.0)
-            .version(self.name.1)
+            .version(crate::version::full(self.name.1))
             .no_binary_name(true)
             .override_help(help(self.usage, self.table))
             .args(self.table.iter().filter_map(argument))

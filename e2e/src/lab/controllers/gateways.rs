@@ -94,7 +94,7 @@ fn programmed(snapshot: &Snapshot, gateway: &Value) -> Value {
 fn settings(cluster: Cluster) -> WaypointSettings {
     WaypointSettings {
         pods: PodSettings {
-            is_post_quantum: false,
+            compliance_policy: None,
             remote_trust_domains: spiffe::RemoteTrustDomains::default(),
             image: "culvert/waypoint".to_owned(),
             pull_policy: None,

@@ -4,6 +4,7 @@
 //! an error.
 
 mod ipam;
+mod pod;
 
 use std::path::PathBuf;
 
@@ -14,14 +15,16 @@ use super::BASE;
 /// The directory of the chart's templates.
 const TEMPLATES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy/chart/templates");
 /// Templates that are not generated from the base.
-const HANDWRITTEN: [&str; 7] = [
+const HANDWRITTEN: [&str; 9] = [
     "NOTES.txt",
     "_cilium.tpl",
     "_ipam.tpl",
     "_settings.tpl",
     "azure-secret.yaml",
+    "gateway-classes.yaml",
     "namespace.yaml",
     "openshift.yaml",
+    "pod-monitors.yaml",
 ];
 const BLESS_COMMAND: &str = "BLESS=1 cargo test -p e2e --lib chart";
 
@@ -151,7 +154,7 @@ const ISTIOD: Template = Template {
         ),
         PULL_SECRETS,
         (
-            "        image: culvert/istiod-lite:VERSION",
+            "        image: registry.invalid/culvert/istiod-lite:VERSION",
             "        image: IMAGE(istiod-lite)",
         ),
         (
@@ -171,7 +174,7 @@ const ISTIOD: Template = Template {
         {{- end }}"#,
         ),
         (
-            r#"        - {name: WAYPOINT_IMAGE, value: "culvert/waypoint:VERSION"}"#,
+            r#"        - {name: WAYPOINT_IMAGE, value: "registry.invalid/culvert/waypoint:VERSION"}"#,
             r#"        - {name: WAYPOINT_IMAGE, value: IMAGE(waypoint)}
         {{- with $settings.pullSecrets }}
         - {name: WAYPOINT_IMAGE_PULL_SECRETS, value: {{ join "," . | quote }}}
@@ -302,7 +305,7 @@ const AGENT: Template = Template {
         ),
         PULL_SECRETS,
         (
-            "        image: culvert/redirect:VERSION",
+            "        image: registry.invalid/culvert/redirect:VERSION",
             "        image: IMAGE(redirect)",
         ),
         (
@@ -386,13 +389,10 @@ const ZTUNNEL: Template = Template {
     file: "ztunnel.yaml",
     lines: &[
         (
-            r#"        sidecar.istio.io/inject: "false""#,
-            "LINE\n        {{- range $key, $value := .Values.ztunnel.podLabels }}\n        {{ quote $key }}: {{ quote $value }}\n        {{- end }}",
-        ),
-        (
             "      nodeSelector: {kubernetes.io/os: linux}",
             r#"      nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") (.Values.ztunnel.nodeSelector | default dict) | toJson }}
       {{- if $settings.labelledNodes }}
+      {{- if .Values.ztunnel.affinity }}{{ fail "ztunnel.affinity needs allNodes=true: until then, node labels select the nodes" }}{{ end }}
       affinity:
         nodeAffinity:
           requiredDuringSchedulingIgnoredDuringExecution:
@@ -406,7 +406,7 @@ const ZTUNNEL: Template = Template {
         ),
         PULL_SECRETS,
         (
-            "        image: culvert/ztunnel:VERSION",
+            "        image: registry.invalid/culvert/ztunnel:VERSION",
             "        image: IMAGE(ztunnel)",
         ),
         (
@@ -538,12 +538,22 @@ impl Template {
         }
     }
 
+    /// The expression for the values of the file's Deployment or DaemonSet.
+    fn workload_values(&self) -> &'static str {
+        match self.file {
+            file if file == ISTIOD.file => ".Values.istiod",
+            file if file == AGENT.file => ".Values.cni",
+            file if file == ZTUNNEL.file => ".Values.ztunnel",
+            _ => "$workload",
+        }
+    }
+
     fn render(&self, base: &str) -> Result<String> {
         ensure!(
             !base.contains("{{"),
             "Helm would parse {{{{ as a template action"
         );
-        let mut text = base.to_owned();
+        let mut text = pod::add_settings(base, self.workload_values());
         for (line, replacement) in self.lines {
             let replacement = expand_values(&expand_image(replacement)).replace("LINE", line);
             let line = format!("\n{}\n", expand_version(line));
@@ -600,9 +610,7 @@ fn expand_image(line: &str) -> String {
         "image:" => PULL_POLICY,
         _ => after,
     };
-    format!(
-        r#"{before}"{{{{ with .Values.image.registry }}}}{{{{ . }}}}/{{{{ end }}}}culvert/{name}:{{{{ .Values.image.tag | default .Chart.AppVersion }}}}"{after}"#
-    )
+    format!(r#"{before}{{{{ include "culvert.image" (list $ "{name}") | quote }}}}{after}"#)
 }
 
 /// Expands `RESOURCES(name)` to the requests and limits under that values key, and `VARIABLES(name)` to the log level

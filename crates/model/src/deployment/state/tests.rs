@@ -9,7 +9,7 @@ use super::*;
 fn settings() -> WaypointSettings {
     WaypointSettings {
         pods: plan::PodSettings {
-            is_post_quantum: false,
+            compliance_policy: None,
             remote_trust_domains: spiffe::RemoteTrustDomains::default(),
             image: "registry.example/waypoint:1".to_owned(),
             pull_policy: None,

@@ -130,10 +130,23 @@ spec:
         app: ipam-bgp
         istio.io/dataplane-mode: none
         sidecar.istio.io/inject: "false"
+        {{- range $key, $value := $workload.podLabels }}
+        {{ toJson $key }}: {{ toJson $value }}
+        {{- end }}
       annotations:
+        {{- if not (hasKey ($workload.podAnnotations | default dict) "prometheus.io/scrape") }}
         prometheus.io/scrape: "true"
+        {{- end }}
+        {{- if not (hasKey ($workload.podAnnotations | default dict) "prometheus.io/port") }}
         prometheus.io/port: "9877"
+        {{- end }}
+        {{- range $key, $value := $workload.podAnnotations }}
+        {{ toJson $key }}: {{ toJson $value }}
+        {{- end }}
     spec:
+      {{- with $workload.affinity }}
+      affinity: {{ toJson . }}
+      {{- end }}
       serviceAccountName: ipam-bgp
       priorityClassName: system-node-critical
       hostNetwork: true
@@ -159,7 +172,7 @@ spec:
       {{- end }}
       containers:
       - name: ipam
-        image: "{{ with .Values.image.registry }}{{ . }}/{{ end }}culvert/ipam:{{ .Values.image.tag | default .Chart.AppVersion }}"
+        image: {{ include "culvert.image" (list $ "ipam") | quote }}
         {{- with $settings.pullPolicy }}
         imagePullPolicy: {{ quote . }}
         {{- end }}

@@ -113,10 +113,23 @@ spec:
         app: ipam-l2
         istio.io/dataplane-mode: none
         sidecar.istio.io/inject: "false"
+        {{- range $key, $value := $workload.podLabels }}
+        {{ toJson $key }}: {{ toJson $value }}
+        {{- end }}
       annotations:
+        {{- if not (hasKey ($workload.podAnnotations | default dict) "prometheus.io/scrape") }}
         prometheus.io/scrape: "true"
+        {{- end }}
+        {{- if not (hasKey ($workload.podAnnotations | default dict) "prometheus.io/port") }}
         prometheus.io/port: "9878"
+        {{- end }}
+        {{- range $key, $value := $workload.podAnnotations }}
+        {{ toJson $key }}: {{ toJson $value }}
+        {{- end }}
     spec:
+      {{- with $workload.affinity }}
+      affinity: {{ toJson . }}
+      {{- end }}
       serviceAccountName: ipam-l2
       priorityClassName: system-node-critical
       hostNetwork: true
@@ -139,7 +152,7 @@ spec:
       {{- end }}
       containers:
       - name: ipam
-        image: "{{ with .Values.image.registry }}{{ . }}/{{ end }}culvert/ipam:{{ .Values.image.tag | default .Chart.AppVersion }}"
+        image: {{ include "culvert.image" (list $ "ipam") | quote }}
         {{- with $settings.pullPolicy }}
         imagePullPolicy: {{ quote . }}
         {{- end }}

@@ -71,10 +71,23 @@ spec:
         app: ipam-operator
         istio.io/dataplane-mode: none
         sidecar.istio.io/inject: "false"
+        {{- range $key, $value := $workload.podLabels }}
+        {{ toJson $key }}: {{ toJson $value }}
+        {{- end }}
       annotations:
+        {{- if not (hasKey ($workload.podAnnotations | default dict) "prometheus.io/scrape") }}
         prometheus.io/scrape: "true"
+        {{- end }}
+        {{- if not (hasKey ($workload.podAnnotations | default dict) "prometheus.io/port") }}
         prometheus.io/port: "9234"
+        {{- end }}
+        {{- range $key, $value := $workload.podAnnotations }}
+        {{ toJson $key }}: {{ toJson $value }}
+        {{- end }}
     spec:
+      {{- with $workload.affinity }}
+      affinity: {{ toJson . }}
+      {{- end }}
       serviceAccountName: ipam-operator
       priorityClassName: system-cluster-critical
       # No pod gets an address before the operator runs.
@@ -106,7 +119,7 @@ spec:
       {{- end }}
       containers:
       - name: ipam
-        image: "{{ with .Values.image.registry }}{{ . }}/{{ end }}culvert/ipam:{{ .Values.image.tag | default .Chart.AppVersion }}"
+        image: {{ include "culvert.image" (list $ "ipam") | quote }}
         {{- with $settings.pullPolicy }}
         imagePullPolicy: {{ quote . }}
         {{- end }}

@@ -164,7 +164,7 @@ const DAEMON_SET_TOLERATIONS: (&str, &str) = (
     "      {{- with $workload.tolerations }}\n      tolerations: {{ toJson . }}\n      {{- else }}\nLINE\n      {{- end }}",
 );
 const IMAGE: (&str, &str) = (
-    "        image: culvert/ipam:VERSION",
+    "        image: registry.invalid/culvert/ipam:VERSION",
     "        image: IMAGE(ipam)",
 );
 const LOG_LEVEL: (&str, &str) = (

@@ -1,0 +1,250 @@
+// SPDX-License-Identifier: Apache-2.0
+//! `ambient install` and `upgrade`: render the embedded chart, and apply it.
+//!
+//! Nothing but the namespace is changed before every check has passed: ownership in [`plan`] and [`crds`], the API server's
+//! dry run, and the nodes' [`preflight`]. The [`record`] is written first, so that `upgrade` and [`uninstall`] can continue
+//! an interrupted run.
+
+mod crds;
+mod objects;
+mod plan;
+mod platform;
+mod preflight;
+mod record;
+mod rollout;
+pub(crate) mod uninstall;
+mod users;
+mod values;
+
+use std::process::ExitCode;
+use std::time::Duration;
+
+use chart::{NAMESPACE, VERSION};
+use clap::{Args, ValueEnum};
+
+use self::plan::Plan;
+use self::record::Record;
+use self::values::ValueArgs;
+use super::check::{self, Finding};
+use super::{connectivity, duration};
+use crate::client::admin::Error;
+use crate::client::kubectl::{Cluster, NAMESPACES};
+use crate::kubernetes::Object;
+use crate::output::{CommandResult, Output, note};
+
+#[derive(Debug, Args)]
+pub(crate) struct Arguments {
+    #[command(flatten)]
+    values: ValueArgs,
+    /// A file, directory or URL with the Gateway API's CRDs, or none. Default: those in a release's program, and else a download
+    #[arg(long, value_name = "SOURCE")]
+    gateway_api: Option<String>,
+    /// Print the objects, and change nothing
+    #[arg(long, value_enum, value_name = "MODE", num_args = 0..=1, require_equals = true, default_missing_value = "server")]
+    dry_run: Option<DryRun>,
+    /// Do not check the nodes first
+    #[arg(long)]
+    skip_preflight: bool,
+    /// Do not run the connectivity test
+    #[arg(long)]
+    skip_test: bool,
+    /// Do not wait until the mesh is ready, and do not test it
+    #[arg(long)]
+    no_wait: bool,
+    /// How long to wait while a step makes no progress
+    #[arg(long, default_value = "5m", value_parser = duration)]
+    timeout: Duration,
+    #[command(flatten)]
+    cluster: Cluster,
+}
+
+#[derive(Debug, Args)]
+pub(crate) struct UpgradeArguments {
+    /// Forget the values of the earlier runs
+    #[arg(long)]
+    reset_values: bool,
+    /// Allow values that turn off a part of address management while pods or Services have addresses
+    #[arg(long)]
+    delete_ipam: bool,
+    #[command(flatten)]
+    common: Arguments,
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, ValueEnum)]
+enum DryRun {
+    /// Read the cluster
+    Server,
+    /// Assume an empty cluster, and leave out the Gateway API
+    Client,
+}
+
+pub(crate) fn install(arguments: &Arguments) -> CommandResult {
+    let values = arguments.values.read()?;
+    if arguments.dry_run == Some(DryRun::Client) {
+        return Ok((Plan::offline(values)?.yaml(), ExitCode::SUCCESS));
+    }
+
+    let record = Record::read(&arguments.cluster).inspect_err(|_| {
+        if arguments.dry_run.is_some() {
+            note("--dry-run=client needs no cluster");
+        }
+    })?;
+    if let Some(record) = record {
+        let cause = format!(
+            "Culvert {} is installed, in whole or in part; `ambient upgrade` changes or completes it",
+            record.version
+        );
+        return Err(Error::new("install", cause));
+    }
+    execute(
+        arguments,
+        &Plan::new(
+            &arguments.cluster,
+            values,
+            None,
+            arguments.gateway_api.as_deref(),
+        )?,
+    )
+}
+
+pub(crate) fn upgrade(
+    UpgradeArguments {
+        reset_values,
+        delete_ipam,
+        common,
+    }: &UpgradeArguments,
+) -> CommandResult {
+    if common.dry_run == Some(DryRun::Client) {
+        return Err(Error::new(
+            "--dry-run=client",
+            "an upgrade reads its values from the cluster; use --dry-run",
+        ));
+    }
+    let given = common.values.read()?;
+    let cluster = &common.cluster;
+    let record = Record::read(cluster)?.ok_or_else(|| record::missing(cluster))?;
+    let values = if *reset_values {
+        given
+    } else {
+        values::reuse(&given, &record)?
+    };
+
+    let plan = Plan::new(
+        cluster,
+        values,
+        Some(&record),
+        common.gateway_api.as_deref(),
+    )?;
+    if let Some(entry) = plan
+        .obsolete
+        .iter()
+        .find(|entry| entry.part == record::Part::Addresses && entry.id.is_workload())
+        && !delete_ipam
+        && let Some(user) = users::of_addresses(cluster, &record)?
+    {
+        return Err(Error::new(
+            &entry.id,
+            format_args!(
+                "these values would delete it, but {user} has an address; --delete-ipam allows that"
+            ),
+        ));
+    }
+    execute(common, &plan)
+}
+
+fn execute(arguments: &Arguments, plan: &Plan) -> CommandResult {
+    let Arguments {
+        cluster, timeout, ..
+    } = arguments;
+    if arguments.dry_run.is_some() {
+        if cluster.find::<Object>(NAMESPACES, NAMESPACE)?.is_some() {
+            objects::validate(cluster, &plan.objects)?;
+        }
+        plan.obsolete
+            .iter()
+            .for_each(|entry| note(format_args!("would delete {}", entry.id)));
+        return Ok((plan.yaml(), ExitCode::SUCCESS));
+    }
+
+    values::require_registry(&plan.record.values)?;
+    objects::apply(cluster, std::slice::from_ref(&plan.namespace))?;
+    objects::validate(cluster, &plan.objects)?;
+    if !arguments.skip_preflight {
+        let findings = preflight::run(cluster, plan, *timeout)?;
+        if !check::is_healthy(&findings) {
+            return Ok(failure(
+                &findings,
+                "The mesh was not changed. --skip-preflight goes on without these checks.",
+            ));
+        }
+    }
+
+    apply(cluster, plan, *timeout)?;
+    if arguments.no_wait {
+        return Ok((
+            format!(
+                "Culvert {VERSION} is applied. `ambient check --wait` shows when it is ready.\n"
+            ),
+            ExitCode::SUCCESS,
+        ));
+    }
+    verify(arguments, plan)
+}
+
+fn apply(cluster: &Cluster, plan: &Plan, timeout: Duration) -> Result<(), Error> {
+    note(format_args!(
+        "applying {} CRDs and {} other objects",
+        plan.crds.len(),
+        plan.objects.len()
+    ));
+    let mut during = plan.record.clone();
+    during.objects.extend_from_slice(&plan.obsolete);
+    during.write(cluster)?;
+
+    objects::apply(cluster, &plan.crds)?;
+    objects::wait_until_established(cluster, &plan.crds, timeout)?;
+    objects::apply(cluster, &plan.objects)?;
+
+    let obsolete = Vec::from_iter(plan.obsolete.iter().map(|entry| entry.id.clone()));
+    obsolete
+        .iter()
+        .for_each(|id| note(format_args!("deleting {id}")));
+    objects::delete(cluster, &obsolete, timeout)?;
+    plan.record.write(cluster)
+}
+
+fn verify(arguments: &Arguments, plan: &Plan) -> CommandResult {
+    const RETRY: &str = "The objects are applied. `ambient check` has more details, and `ambient upgrade` tries again.";
+    let findings = rollout::wait(&arguments.cluster, &plan.objects, arguments.timeout);
+    if !check::is_healthy(&findings) {
+        return Ok(failure(&findings, RETRY));
+    }
+    if plan.settings.labelled_nodes {
+        let next = "Its node agents and ztunnels run only on labelled nodes: see docs/guides/migrating-from-istio.md.";
+        return Ok((
+            format!("Culvert {VERSION} is ready. {next}\n"),
+            ExitCode::SUCCESS,
+        ));
+    }
+
+    let mut text = String::new();
+    if !arguments.skip_test {
+        let findings = connectivity::with_defaults(&arguments.cluster, arguments.timeout)
+            .inspect_err(|_| note(RETRY))?;
+        if !check::is_healthy(&findings) {
+            return Ok(failure(&findings, RETRY));
+        }
+        text = check::table(&findings) + "\n";
+    }
+    let next =
+        "To add a namespace:\n  kubectl label namespace NAMESPACE istio.io/dataplane-mode=ambient";
+    Ok((
+        format!("{text}Culvert {VERSION} is ready. {next}\n"),
+        ExitCode::SUCCESS,
+    ))
+}
+
+fn failure(findings: &[Finding], consequence: &str) -> (String, ExitCode) {
+    let (report, code) = check::render(findings, Output::Table);
+    (format!("{report}{consequence}\n"), code)
+}

@@ -1,0 +1,214 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Runs `redirect preflight` on every node, in a temporary DaemonSet with the node agent's image, mounts and capabilities.
+
+use std::time::{Duration, Instant};
+
+use admin_api::preflight::{CNI_CONFIGURATION, Report};
+use chart::NAMESPACE;
+use serde_json::{Value, json};
+
+use super::objects::{self, Id};
+use super::plan::Plan;
+use super::rollout::{self, POLL_INTERVAL, Rollout};
+use crate::client::admin::Error;
+use crate::client::concurrently;
+use crate::client::kubectl::{Cluster, NAMESPACES};
+use crate::client::ztunnels::QueryResult;
+use crate::commands::check::{self, Finding, Level};
+use crate::json::extended;
+use crate::kubernetes::Pod;
+use crate::output::note;
+
+const NAME: &str = "culvert-preflight";
+const RBAC: &str = "rbac.authorization.k8s.io/v1";
+/// A container that waits for one of these reasons will not start by itself.
+const STUCK: [&str; 4] = [
+    "ImagePullBackOff",
+    "ErrImageNeverPull",
+    "InvalidImageName",
+    "CrashLoopBackOff",
+];
+
+/// The temporary objects, which an interrupted run leaves behind.
+pub(super) fn ids() -> [Id; 4] {
+    [
+        Id::new("v1", "ServiceAccount", NAMESPACE, NAME),
+        Id::new(RBAC, "ClusterRole", "", NAME),
+        Id::new(RBAC, "ClusterRoleBinding", "", NAME),
+        Id::new("apps/v1", "DaemonSet", NAMESPACE, NAME),
+    ]
+}
+
+/// The warnings and failures.
+pub(super) fn run(
+    cluster: &Cluster,
+    plan: &Plan,
+    timeout: Duration,
+) -> Result<Vec<Finding>, Error> {
+    note("running the preflight on the nodes");
+    objects::delete(cluster, &ids(), timeout)?;
+    let findings =
+        objects::apply(cluster, &manifests(plan)).and_then(|()| collect(cluster, plan, timeout));
+    if let Err(error) = objects::delete(cluster, &ids(), timeout) {
+        note(error);
+    }
+    findings
+}
+
+fn collect(cluster: &Cluster, plan: &Plan, timeout: Duration) -> Result<Vec<Finding>, Error> {
+    let [.., daemon_set] = ids();
+    let is_stuck = |rollout: &Rollout| {
+        rollout
+            .pods
+            .iter()
+            .filter_map(Pod::waiting)
+            .any(|state| STUCK.contains(&&*state.reason))
+    };
+    let rollout = rollout::watch(cluster, &daemon_set, timeout, |rollout| {
+        rollout.is_complete() || is_stuck(rollout)
+    })?;
+    if !rollout.is_complete() {
+        return Ok(rollout.failures(cluster, "preflight"));
+    }
+    if rollout.pods.is_empty() {
+        let message = "no node would run a node agent; check cni.nodeSelector, cni.affinity and cni.tolerations";
+        return Ok(vec![Finding::new(
+            "preflight",
+            Level::Failure,
+            message.to_owned(),
+        )]);
+    }
+
+    let mut findings = Vec::new();
+    for (pod, report) in rollout.pods.iter().zip(concurrently(&rollout.pods, |pod| {
+        report(cluster, pod, timeout)
+    })) {
+        let mut report = report?;
+        if has_pod_network(plan) {
+            // The install itself brings the primary CNI plugin.
+            report
+                .findings
+                .retain(|finding| finding.check != CNI_CONFIGURATION);
+        }
+        findings.extend(check::preflight(&QueryResult {
+            target: pod.spec.node_name.clone(),
+            result: Ok(report),
+        }));
+    }
+
+    findings.retain(|finding| finding.level != Level::Ok);
+    if check::is_healthy(&findings) {
+        findings.iter().for_each(|finding| {
+            note(format_args!(
+                "warning: {}: {}",
+                finding.category, finding.message
+            ))
+        });
+        note(format_args!(
+            "the preflight passed on {} nodes",
+            rollout.pods.len()
+        ));
+    }
+    Ok(findings)
+}
+
+/// The pod's log is empty until its checks have ended.
+fn report(cluster: &Cluster, pod: &Pod, timeout: Duration) -> Result<Report, Error> {
+    let start = Instant::now();
+    loop {
+        match cluster.get(&format!(
+            "{NAMESPACES}/{NAMESPACE}/pods/{}/log",
+            pod.metadata.name
+        )) {
+            Err(error) if !error.is_forbidden() && start.elapsed() < timeout => {
+                std::thread::park_timeout(POLL_INTERVAL)
+            }
+            result => return result,
+        }
+    }
+}
+
+fn has_pod_network(plan: &Plan) -> bool {
+    plan.record.has("DaemonSet", "ipam-agent")
+}
+
+fn manifests(plan: &Plan) -> [Value; 4] {
+    let rule = |group, resource, name, verb| json!({"apiGroups": [group], "resources": [resource], "resourceNames": [name], "verbs": [verb]});
+    let mut rules = vec![
+        rule("", "configmaps", "cilium-config", "get"),
+        rule(
+            "crd.projectcalico.org",
+            "felixconfigurations",
+            "default",
+            "get",
+        ),
+    ];
+    if plan.settings.openshift {
+        rules.push(rule(
+            "security.openshift.io",
+            "securitycontextconstraints",
+            "privileged",
+            "use",
+        ));
+    }
+    let grant = json!({
+        "roleRef": {"apiGroup": "rbac.authorization.k8s.io", "kind": "ClusterRole", "name": NAME},
+        "subjects": [{"kind": "ServiceAccount", "namespace": NAMESPACE, "name": NAME}],
+    });
+    let spec = json!({"selector": {"matchLabels": {"app": NAME}}, "template": pod(plan)});
+
+    let [account, role, binding, daemon_set] = ids().map(|id| id.manifest());
+    [
+        account,
+        extended(role, json!({"rules": rules})),
+        extended(binding, grant),
+        extended(daemon_set, json!({"spec": spec})),
+    ]
+}
+
+fn pod(plan: &Plan) -> Value {
+    let agent = Id::new(
+        "apps/v1",
+        "DaemonSet",
+        NAMESPACE,
+        &format!("istio-cni-node{}", plan.settings.suffix),
+    );
+    let agent = plan.objects.iter().find(|object| Id::of(object) == agent);
+    let mut pod =
+        agent.expect("broken invariant: the chart has a node agent")["spec"]["template"].clone();
+    remove(&mut pod["metadata"]["labels"], &["k8s-app"]);
+    remove(
+        &mut pod["metadata"]["annotations"],
+        &["prometheus.io/scrape"],
+    );
+    pod["metadata"]["labels"]["app"] = NAME.into();
+
+    // It must fit beside a running agent on a full node, and evict nothing. Beside Istio, no node has the label yet.
+    let spec = &mut pod["spec"];
+    remove(spec, &["priorityClassName"]);
+    remove(&mut spec["nodeSelector"], &["culvert.io/agent"]);
+    spec["serviceAccountName"] = NAME.into();
+    spec["hostNetwork"] = true.into();
+    spec["terminationGracePeriodSeconds"] = 0.into();
+
+    let container = &mut spec["containers"][0];
+    remove(container, &["ports", "readinessProbe", "livenessProbe"]);
+    container["resources"]["requests"] = json!({"cpu": "0", "memory": "0"});
+    let mut arguments = vec![
+        "preflight",
+        "--host-root=/host",
+        "--output=json",
+        "--keep-running",
+    ];
+    if !has_pod_network(plan) {
+        arguments.push("--in-cluster");
+    }
+    container["args"] = arguments.into();
+    pod
+}
+
+fn remove(object: &mut Value, keys: &[&str]) {
+    if let Some(fields) = object.as_object_mut() {
+        fields.retain(|key, _| !keys.contains(&key.as_str()));
+    }
+}

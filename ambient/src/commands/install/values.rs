@@ -1,0 +1,137 @@
+// SPDX-License-Identifier: Apache-2.0
+//! The chart's values, from the command line and from the earlier runs.
+
+use std::path::PathBuf;
+
+use chart::{REGISTRY, Typing, VERSION, Values};
+use clap::Args;
+use serde_json::json;
+
+use super::record::Record;
+use crate::client::admin::Error;
+
+#[derive(Debug, Args)]
+pub(super) struct ValueArgs {
+    /// A file with values of the Helm chart, or - for standard input; may be repeated
+    #[arg(short = 'f', long = "values", value_name = "FILE")]
+    files: Vec<PathBuf>,
+    /// Values in Helm's syntax, such as istiod.replicas=3,logLevel=debug; may be repeated
+    #[arg(long, value_name = "KEY=VALUE")]
+    set: Vec<String>,
+    /// Like --set, but each value is a string
+    #[arg(long, value_name = "KEY=VALUE")]
+    set_string: Vec<String>,
+}
+
+impl ValueArgs {
+    pub(super) fn read(&self) -> Result<Values, Error> {
+        let mut values = Values::default();
+        for file in &self.files {
+            let failed = |cause: String| Error::new(file.display(), cause);
+            let path = if file.as_os_str() == "-" {
+                "/dev/stdin".as_ref()
+            } else {
+                file.as_path()
+            };
+            let bytes = std::fs::read(path).map_err(|error| failed(error.to_string()))?;
+            let text = kinds::parse::decode_text(bytes).map_err(failed)?;
+            values
+                .add_yaml(&text)
+                .map_err(|error| failed(error.to_string()))?;
+        }
+
+        for (flag, list, typing) in [
+            ("--set", &self.set, Typing::Inferred),
+            ("--set-string", &self.set_string, Typing::Text),
+        ] {
+            for assignments in list {
+                // Only the key, because the value may be a secret.
+                let key = assignments.split('=').next().unwrap_or_default();
+                values
+                    .set(assignments, typing)
+                    .map_err(|error| Error::new(format_args!("{flag} {key}"), error))?;
+            }
+        }
+        Ok(values)
+    }
+}
+
+/// The given values on top of the recorded ones. Refuses to keep old images under new manifests, unless asked to.
+pub(super) fn reuse(given: &Values, record: &Record) -> Result<Values, Error> {
+    let values = given.over(record.values.clone());
+    if record.version == VERSION && values.get("/image/tag") == record.values.get("/image/tag") {
+        return Ok(values);
+    }
+
+    for key in ["tag", "digests"] {
+        let pointer = format!("/image/{key}");
+        if is_set(&values, &pointer) && given.get(&pointer) != values.get(&pointer) {
+            let cause = format!(
+                "an earlier run has set it, so the old images would stay; give it again, or --set image.{key}=null"
+            );
+            return Err(Error::new(format_args!("image.{key}"), cause));
+        }
+    }
+    Ok(values)
+}
+
+pub(super) fn require_registry(values: &Values) -> Result<(), Error> {
+    if REGISTRY.is_some() || is_set(values, "/image/registry") {
+        return Ok(());
+    }
+    Err(Error::new(
+        "image.registry",
+        "this program is not from a release, so it has no default; add --set image.registry=REGISTRY",
+    ))
+}
+
+fn is_set(values: &Values, pointer: &str) -> bool {
+    values
+        .get(pointer)
+        .is_some_and(|value| *value != "" && *value != json!({}))
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    fn values(assignments: &str) -> Values {
+        let mut values = Values::default();
+        values.set(assignments, Typing::Inferred).unwrap();
+        values
+    }
+
+    #[test]
+    fn pinned_images_do_not_outlast_their_version_unasked() {
+        for (version, recorded, given, refused) in [
+            (VERSION, "image.tag=a", "logLevel=debug", None),
+            ("0.0.1", "image.tag=a", "", Some("image.tag")),
+            ("0.0.1", "image.tag=a", "image.tag=a", None),
+            ("0.0.1", "image.tag=a", "image.tag=null", None),
+            (
+                "0.0.1",
+                "image.digests.ipam=a",
+                "image.digests.ztunnel=b",
+                Some("image.digests"),
+            ),
+            (
+                VERSION,
+                "image.digests.ipam=a",
+                "image.tag=b",
+                Some("image.digests"),
+            ),
+        ] {
+            let record = Record {
+                version: version.to_owned(),
+                values: values(recorded),
+                objects: Vec::new(),
+            };
+            let error = reuse(&values(given), &record).err();
+            assert_eq!(
+                error.map(|error| error.target).as_deref(),
+                refused,
+                "{recorded} {given}"
+            );
+        }
+    }
+}

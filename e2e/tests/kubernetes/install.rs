@@ -1,0 +1,184 @@
+// SPDX-License-Identifier: Apache-2.0
+//! `ambient install`, `upgrade` and `uninstall` against a real API server. `.ci/full kubelet` covers the steps that need nodes.
+
+use std::process::Command;
+
+use anyhow::{Context as _, Result, ensure};
+use e2e::harness::clients::Client::{Helm, Kubectl};
+use e2e::kubernetes::Cluster;
+use serde_json::json;
+
+use super::ambient_cli::ambient;
+use super::fixture::{namespace, policy};
+
+const NO_NODES: &str = "--skip-preflight --no-wait --set image.registry=r.example";
+const GRANTS: &str = "referencegrants.gateway.networking.k8s.io";
+const POLICIES: &str = "authorizationpolicies.security.istio.io";
+
+struct Terminal<'c>(&'c Cluster);
+
+impl Terminal<'_> {
+    /// Requires the exit status, and returns both output streams.
+    fn run(&self, mut command: Command, line: &str, status: i32) -> Result<String> {
+        command
+            .args(line.split_whitespace())
+            .env("HOME", self.0.dir())
+            .env("KUBECONFIG", self.0.kubeconfig())
+            .env("KUBECTL", Kubectl.path()?);
+        let output = tokio::task::block_in_place(|| command.output())?;
+        let text = String::from_utf8_lossy(&[output.stdout, output.stderr].concat()).into_owned();
+        ensure!(
+            output.status.code() == Some(status),
+            "{line}: {}: {text}",
+            output.status
+        );
+        Ok(text)
+    }
+
+    fn ambient(&self, line: &str, status: i32, expected: &str) -> Result<()> {
+        let text = self.run(Command::new(ambient()?), line, status)?;
+        ensure!(text.contains(expected), "{line}: {text}");
+        Ok(())
+    }
+
+    /// Installs or upgrades, with the smallest of the Gateway API's CRDs.
+    fn apply(&self, line: &str, status: i32, expected: &str) -> Result<()> {
+        let crd = Kubectl
+            .path()?
+            .with_file_name("gateway-api/gateway.networking.k8s.io_referencegrants.yaml");
+        self.ambient(
+            &format!("{line} {NO_NODES} --gateway-api {}", crd.display()),
+            status,
+            expected,
+        )
+    }
+
+    fn kubectl(&self, line: &str) -> Result<String> {
+        self.run(
+            Command::new(Kubectl.path()?),
+            &format!("--namespace istio-system {line}"),
+            0,
+        )
+    }
+
+    fn has(&self, object: &str) -> Result<bool> {
+        Ok(!self
+            .kubectl(&format!("get {object} --ignore-not-found --output name"))?
+            .is_empty())
+    }
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upgrade_changes_only_what_is_ours() -> Result<()> {
+    let cluster = Cluster::pooled().await?;
+    let terminal = Terminal(&cluster);
+    terminal.apply("install --dry-run", 0, "r.example/culvert/ztunnel:")?;
+    ensure!(!terminal.has("namespace/istio-system")?);
+
+    terminal.apply(
+        "install --set istiod.replicas=3,meshConfig.accessLogFile=/dev/stdout",
+        0,
+        "applying 17 CRDs",
+    )?;
+    terminal.apply("install", 2, "`ambient upgrade` changes")?;
+    for crd in [GRANTS, POLICIES] {
+        terminal.kubectl(&format!(r#"patch crd {crd} --type merge --patch {{"spec":{{"names":{{"categories":["theirs"]}}}}}}"#))?;
+    }
+    terminal.kubectl(
+        "annotate crd sidecars.networking.istio.io --overwrite culvert.io/version=99.0.0",
+    )?;
+
+    terminal.apply(
+        "upgrade --set podMonitor.enabled=true,istiod.replicas=5",
+        2,
+        "PodMonitor",
+    )?;
+    terminal.apply("upgrade --set sideBySide=true", 2, "would rename it")?;
+    terminal.apply("upgrade --set meshConfig=null", 0, "applying 14 CRDs")?;
+    assert_eq!(
+        terminal.kubectl("get deployment/istiod --output jsonpath={.spec.replicas}")?,
+        "3"
+    );
+    assert_eq!(
+        terminal.kubectl(&format!(
+            "get crd {GRANTS} {POLICIES} --output jsonpath={{.items[*].spec.names.categories[*]}}"
+        ))?,
+        "theirs theirs"
+    );
+    ensure!(!terminal.has("configmap/istio")?);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_uninstall_keeps_what_is_in_use() -> Result<()> {
+    let mut cluster = Cluster::start().await?;
+    cluster.start_controllers()?;
+    let terminal = Terminal(&cluster);
+    terminal.apply("install --set ipam.enabled=true", 0, "is applied")?;
+    let pod = json!({
+        "apiVersion": "v1", "kind": "Pod",
+        "metadata": {"namespace": "shop", "name": "web", "annotations": {"ambient.istio.io/redirection": "enabled"}},
+        "spec": {"containers": [{"name": "app", "image": "culvert/app"}]},
+        "status": {"phase": "Running", "podIP": "10.0.0.5"},
+    });
+    let policy = policy("nobody", &json!([{}]));
+    for object in [&namespace("shop"), &pod, &policy] {
+        cluster.put(object).await?;
+    }
+
+    terminal.apply(
+        "upgrade --reset-values",
+        2,
+        "the pod shop/web has an address",
+    )?;
+    terminal.ambient("uninstall", 2, "the namespace shop has pods in the mesh")?;
+    terminal.ambient(
+        "uninstall --force --delete-namespace",
+        2,
+        "address management runs there",
+    )?;
+    terminal.ambient(
+        "uninstall --force --dry-run",
+        0,
+        "Would delete DaemonSet istio-system/ztunnel",
+    )?;
+    ensure!(terminal.has("daemonset/ztunnel")?);
+
+    terminal.kubectl("annotate pod web --namespace shop ambient.istio.io/redirection-")?;
+    terminal.ambient("uninstall", 0, "Keeping address management")?;
+    assert_eq!(
+        terminal
+            .kubectl("get daemonsets,deployments --output jsonpath={.items[*].metadata.name}")?,
+        "ipam-agent ipam-operator"
+    );
+    cluster.get(&policy).await.context("the policy is gone")?;
+
+    terminal.ambient(
+        "uninstall --delete-ipam --delete-crds",
+        0,
+        "Keeping the namespace",
+    )?;
+    ensure!(!terminal.has("crds,daemonsets,secrets,validatingadmissionpolicies")?);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_helm_release_is_left_alone() -> Result<()> {
+    let cluster = Cluster::pooled().await?;
+    let terminal = Terminal(&cluster);
+    let mut helm = Helm.command(cluster.dir())?;
+    helm.current_dir(concat!(env!("CARGO_MANIFEST_DIR"), "/../deploy"));
+    terminal.run(
+        helm,
+        "install culvert ./chart --namespace istio-system --create-namespace --set crds=false",
+        0,
+    )?;
+
+    terminal.apply("install", 2, "the Helm release culvert")?;
+    terminal.apply("upgrade", 2, "the Helm release culvert")?;
+    terminal.ambient(
+        "uninstall --force --delete-namespace",
+        2,
+        "the Helm release culvert",
+    )
+}

@@ -1,0 +1,107 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Digests, pod metadata, affinity, the defaults of gateways, and PodMonitors.
+
+use anyhow::{Context as _, Result};
+use e2e::manifests::{deploy, documents};
+use serde_json::{Value, json};
+
+use super::{ISTIOD, check, helm};
+
+const ALL_PARTS: &str =
+    "ipam.enabled=true,ipam.l2announcements.enabled=true,ipam.bgpControlPlane.enabled=true";
+const WORKLOADS: [(&str, &str); 7] = [
+    ("istiod", "Deployment istio-system/istiod"),
+    ("cni", "DaemonSet istio-system/istio-cni-node"),
+    ("ztunnel", "DaemonSet istio-system/ztunnel"),
+    ("ipam.operator", "Deployment istio-system/ipam-operator"),
+    ("ipam.agent", "DaemonSet istio-system/ipam-agent"),
+    ("ipam.l2announcements", "DaemonSet istio-system/ipam-l2"),
+    ("ipam.bgpControlPlane", "DaemonSet istio-system/ipam-bgp"),
+];
+
+#[test]
+fn a_digest_pins_only_its_image() -> Result<()> {
+    let digest = format!("sha256:{}", "a".repeat(64));
+    let image = format!(
+        "registry.invalid/culvert/waypoint:{}@{digest}",
+        env!("CARGO_PKG_VERSION")
+    );
+    check(
+        &[&format!("image.digests.waypoint={digest}")],
+        &[(&format!("{ISTIOD}/env/WAYPOINT_IMAGE/value"), json!(image))],
+    )
+}
+
+#[test]
+fn each_workload_gets_its_own_pod_settings() -> Result<()> {
+    const TERMS: &str = "requiredDuringSchedulingIgnoredDuringExecution";
+    let values = WORKLOADS.map(|(key, _)| {
+        format!(r"{key}.podLabels.team={key},{key}.podAnnotations.prometheus\.io/scrape=no: {key},{key}.affinity.podAffinity.{TERMS}[0].topologyKey={key}")
+    });
+    let objects = helm(&[ALL_PARTS, &values.join(",")])?;
+
+    for (key, name) in WORKLOADS {
+        let pod = &objects[name]["spec"]["template"];
+        assert_eq!(pod["metadata"]["labels"]["team"], key);
+        assert_eq!(
+            pod["metadata"]["annotations"]["prometheus.io/scrape"],
+            format!("no: {key}")
+        );
+        assert_eq!(
+            pod["spec"]["affinity"],
+            json!({"podAffinity": {TERMS: [{"topologyKey": key}]}})
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn gateway_classes_become_class_defaults() -> Result<()> {
+    let objects = helm(&["gatewayClasses.istio-waypoint.deployment.spec.replicas=2"])?;
+    let defaults = &objects["ConfigMap istio-system/culvert-gatewayclass-istio-waypoint"];
+    assert_eq!(
+        defaults["metadata"]["labels"]["gateway.istio.io/defaults-for-class"],
+        "istio-waypoint"
+    );
+    assert_eq!(
+        documents(
+            defaults["data"]["deployment"]
+                .as_str()
+                .context("no patch")?
+        )?,
+        [json!({"spec": {"replicas": 2}})]
+    );
+    Ok(())
+}
+
+#[test]
+fn one_pod_monitor_scrapes_the_metrics_port_of_each_workload() -> Result<()> {
+    let items = |list: &Value| list.as_array().cloned().unwrap_or_default();
+    let objects = helm(&[ALL_PARTS, "podMonitor.enabled=true,podMonitor.interval=10s"])?;
+
+    for (_, name) in WORKLOADS {
+        let pod = deploy::template_pod(&objects[name]).context(name)?;
+        let monitors = objects
+            .values()
+            .filter(|object| object["kind"] == "PodMonitor")
+            .filter(|monitor| {
+                let selector = &monitor["spec"]["selector"]["matchExpressions"][0];
+                items(&selector["values"]).contains(
+                    &pod["metadata"]["labels"][selector["key"].as_str().unwrap_or_default()],
+                )
+            });
+        let ports = items(&pod["spec"]["containers"][0]["ports"]);
+        let scraped = monitors.filter_map(|monitor| {
+            ports
+                .iter()
+                .find(|port| port["name"] == monitor["spec"]["podMetricsEndpoints"][0]["port"])
+        });
+        let scraped = Value::from_iter(scraped.map(|port| port["containerPort"].to_string()));
+        assert_eq!(
+            scraped,
+            json!([pod["metadata"]["annotations"]["prometheus.io/port"]]),
+            "{name}"
+        );
+    }
+    Ok(())
+}
