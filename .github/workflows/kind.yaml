@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-# Tests the mesh on kind clusters, installed with kustomize and with Helm. The required checks are in .ci/run.
+# Tests the mesh on kind clusters, installed with `ambient install` and with Helm. The required checks are in .ci/run.
 name: kind
 on:
   workflow_dispatch:
@@ -16,5 +16,6 @@ jobs:
         by: ["", "--helm"]
     steps:
     - uses: actions/checkout@v4
-    # docker, kind, kubectl, helm and Rust are preinstalled on the runner.
+    - uses: ./.github/actions/prepare
+    # docker, kind, kubectl and helm are preinstalled on the runner.
     - run: e2e/kind/run ${{ matrix.by }}

@@ -21,7 +21,7 @@ spec:
       terminationGracePeriodSeconds: 7
       containers:
       - name: app
-        image: culvert/app:suite
+        image: culvert/app
         env: [{name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}]
         readinessProbe: {httpGet: {path: /healthz, port: 8080}, periodSeconds: 1, timeoutSeconds: 5}
         # A single failed probe shows as a restart.

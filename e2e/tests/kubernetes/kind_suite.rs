@@ -102,9 +102,8 @@ fn the_kind_scripts_parse_and_reference_existing_files() -> Result<()> {
     let run = text("e2e/kind/run")?;
     for path in [
         "e2e/kind/cluster.yaml",
-        "e2e/kind/Dockerfile",
         "e2e/kind/suite",
-        "deploy/images/build",
+        "deploy/images/pack",
         "deploy/base/namespace.yaml",
         "deploy/chart",
     ] {
@@ -115,6 +114,6 @@ fn the_kind_scripts_parse_and_reference_existing_files() -> Result<()> {
     assert_eq!(nodes[0]["nodes"].as_array().map(Vec::len), Some(3));
     let workflow = documents(&text(".github/workflows/kind.yaml")?)?;
     let steps = &workflow[0]["jobs"]["kind"]["steps"];
-    assert_eq!(steps[1]["run"], "e2e/kind/run ${{ matrix.by }}");
+    assert_eq!(steps[2]["run"], "e2e/kind/run ${{ matrix.by }}");
     Ok(())
 }
