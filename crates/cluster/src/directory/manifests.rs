@@ -224,23 +224,31 @@ impl ManifestStore {
                 let mut files = self.files.iter();
                 files.find(|(_, file)| file.invalid_contents == Some(hash))
             });
-            let heir = copy.map(|(path, _)| path).or(newly_unreadable.first());
-            let Some((path, old)) = heir.and_then(|path| self.files.get_key_value(path)) else {
-                continue;
-            };
-
-            let new = old.inheriting(&removed, |key| !self.has_valid_definition(key));
-            for key in new
-                .keys()
-                .filter(|key| key.kind.restricts_access() && old.definition(key).is_none())
-            {
-                tracing::warn!(object = %key, file = %path.display(), "keeping an object that may have moved into an unreadable file");
+            let heirs = copy.map_or_else(
+                || newly_unreadable.clone(),
+                |(path, _)| vec![Arc::clone(path)],
+            );
+            for path in heirs {
+                self.pass_on(&removed, path);
             }
-            let path = Arc::clone(path);
-            let old = self.files.remove(&path).unwrap_or_default();
-            self.unsaved.insert(Arc::clone(&path));
-            self.replace(path, &old, new);
         }
+    }
+
+    fn pass_on(&mut self, removed: &ManifestFile, path: Arc<Path>) {
+        let Some(old) = self.files.get(&path) else {
+            return;
+        };
+        let new = old.inheriting(removed, |key| !self.has_valid_definition(key));
+        for key in new
+            .keys()
+            .filter(|key| key.kind.restricts_access() && old.definition(key).is_none())
+        {
+            tracing::warn!(object = %key, file = %path.display(), "keeping an object that may have moved into an unreadable file");
+        }
+
+        let old = self.files.remove(&path).unwrap_or_default();
+        self.unsaved.insert(Arc::clone(&path));
+        self.replace(path, &old, new);
     }
 
     /// Keeps an object active that has left its file for an invalid one.
@@ -256,6 +264,29 @@ impl ManifestStore {
             self.unsaved.insert(Arc::clone(&path));
             self.replace(path, &old, new);
         }
+    }
+
+    /// Forgets a kept version once another file's definition is active, so that it cannot come back.
+    fn drop_superseded(&mut self) {
+        for key in self.duplicates.clone() {
+            let inactive = self
+                .objects
+                .get(&key)
+                .into_iter()
+                .flat_map(|state| &state.sources)
+                .skip(1);
+            let keepers = inactive.filter(|path| {
+                self.files
+                    .get(*path)
+                    .is_some_and(|file| file.only_retains(&key))
+            });
+            for path in Vec::from_iter(keepers.cloned()) {
+                let old = self.files.remove(&path).unwrap_or_default();
+                self.unsaved.insert(Arc::clone(&path));
+                self.replace(path, &old, old.without(&key));
+            }
+        }
+        self.dropped.clear();
     }
 
     fn has_valid_definition(&self, key: &ObjectKey) -> bool {
@@ -371,6 +402,7 @@ impl ManifestStore {
         self.follow_moves();
         self.keep_moved_objects();
         self.restore_precedence();
+        self.drop_superseded();
         let mut events = Events::default();
         let mut applied = Events::default();
         for key in std::mem::take(&mut self.dirty) {

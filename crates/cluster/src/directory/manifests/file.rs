@@ -85,6 +85,7 @@ impl Definition {
 
     fn retained(&self) -> Self {
         Self {
+            line: None,
             is_retained: true,
             ..self.clone()
         }
@@ -208,7 +209,12 @@ impl ManifestFile {
         let is_moved = self.invalid_contents == removed.invalid_contents;
         let mut objects: BTreeMap<_, _> = self.objects.iter().cloned().collect();
         for (key, definition) in removed.definitions() {
-            if is_lost(key) && (is_moved || self.is_refused || key.kind.restricts_access()) {
+            let may_be_here = self.mentions.is_empty()
+                || self.mentions(key.kind.name())
+                || self.mentions(&key.name);
+            if is_lost(key)
+                && (is_moved || self.is_refused || key.kind.restricts_access() && may_be_here)
+            {
                 objects.insert(Arc::clone(key), definition.retained());
             }
         }
@@ -252,11 +258,22 @@ impl ManifestFile {
         })
     }
 
+    pub(super) fn without(&self, key: &ObjectKey) -> Self {
+        let others = self.objects.iter().filter(|(other, _)| **other != *key);
+        Self {
+            objects: others.cloned().collect(),
+            ..self.clone()
+        }
+    }
+
     /// Whether a part of the text that is not applied seems to define the object.
     fn names(&self, key: &ObjectKey) -> bool {
-        let is_mentioned = |word: &str| self.mentions.contains(&xxh64(word.as_bytes(), 0));
         self.waiting.iter().any(|waiting| **waiting == *key)
-            || is_mentioned(key.kind.name()) && is_mentioned(&key.name)
+            || self.mentions(key.kind.name()) && self.mentions(&key.name)
+    }
+
+    fn mentions(&self, word: &str) -> bool {
+        self.mentions.contains(&xxh64(word.as_bytes(), 0))
     }
 
     /// Whether the object is kept only because the file is invalid, while the text is about other objects.

@@ -123,6 +123,7 @@ fn a_valid_definition_replaces_the_kept_one() {
         events(fixture.read("a.yaml", &changed).batch()),
         ["+deny=new"]
     );
+    assert_eq!(events(fixture.remove("a.yaml").batch()), ["-deny"]);
 }
 
 #[test]
@@ -136,4 +137,14 @@ fn a_namespace_without_indentation_does_not_move_it_to_default() {
 
     fixture.read("a.yaml", &policy.replace("  namespace", "namespace"));
     assert_eq!(events(fixture.batch()), [""; 0]);
+}
+
+#[test]
+fn a_mistake_in_another_kind_does_not_keep_it() {
+    let mut fixture = Fixture::new();
+    fixture.read("a.yaml", DENY).batch();
+    fixture
+        .remove("a.yaml")
+        .read("b.yaml", &format!("{} [", pod("b", "1")));
+    assert_eq!(events(fixture.batch()), ["-deny"]);
 }
