@@ -63,13 +63,33 @@ pub(super) fn with_defaults(cluster: &Cluster, timeout: Duration) -> Result<Vec<
         ztunnels,
         output: Output::Table,
     };
-    findings(&Arguments {
-        namespace: None,
+    let namespace = generated_namespace();
+    let findings = findings(&Arguments {
+        namespace: Some(namespace.clone()),
         max_nodes: DEFAULT_MAX_NODES,
         timeout,
         keep: false,
         args,
-    })
+    });
+
+    // The user's next command should not see the test's pods.
+    let start = Instant::now();
+    let pods = format!("{NAMESPACES}/{namespace}/pods");
+    while start.elapsed() < timeout
+        && cluster
+            .items::<Object>(&pods)
+            .is_ok_and(|pods| !pods.is_empty())
+    {
+        std::thread::park_timeout(RETRY_INTERVAL);
+    }
+    findings
+}
+
+fn generated_namespace() -> String {
+    format!(
+        "culvert-test-{}",
+        time::OffsetDateTime::now_utc().microsecond()
+    )
 }
 
 fn findings(arguments: &Arguments) -> Result<Vec<Finding>, Error> {
@@ -88,13 +108,10 @@ fn findings(arguments: &Arguments) -> Result<Vec<Finding>, Error> {
         ));
     }
 
-    let generated = || {
-        format!(
-            "culvert-test-{}",
-            time::OffsetDateTime::now_utc().unix_timestamp_nanos() / 1000 % 1_000_000
-        )
-    };
-    let namespace = &arguments.namespace.clone().unwrap_or_else(generated);
+    let namespace = &arguments
+        .namespace
+        .clone()
+        .unwrap_or_else(generated_namespace);
     if cluster.find::<Object>(NAMESPACES, namespace)?.is_some() {
         return Err(Error::new(
             format_args!("namespace {namespace}"),

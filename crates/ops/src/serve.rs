@@ -52,11 +52,12 @@ fn classify_accept_error(error: &io::Error) -> AcceptError {
             | Errno::ENETDOWN
             | Errno::ENOPROTOOPT
             | Errno::EHOSTDOWN
-            | Errno::ENONET
             | Errno::EHOSTUNREACH
             | Errno::EOPNOTSUPP
             | Errno::ENETUNREACH,
         ) => AcceptError::ConnectionGone,
+        #[cfg(target_os = "linux")]
+        Some(Errno::ENONET) => AcceptError::ConnectionGone,
         _ if matches!(
             error.kind(),
             io::ErrorKind::ConnectionAborted
