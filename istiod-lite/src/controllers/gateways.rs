@@ -176,7 +176,12 @@ fn record_result(
     object: &ObjectKey,
     error: Option<&RequestError>,
 ) {
-    let Some(error) = error else {
+    // Kubernetes empties a deleted namespace in any order, so a Gateway can outlast its objects.
+    let Some(error) = error.filter(|error| {
+        !error
+            .to_string()
+            .ends_with("because it is being terminated")
+    }) else {
         failing.remove(object);
         return;
     };
