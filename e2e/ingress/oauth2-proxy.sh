@@ -14,14 +14,17 @@ split_guide() {
   ' "$GUIDE"
 }
 
-# Succeeds if the block does, and prints its expected output, in which `...` is any text.
+# Runs a block on the lab's host outside the cluster.
+as_reader() { # file
+  e2e exec external -- env "PATH=$state/kubernetes:$PATH" "KUBECONFIG=$state/kubernetes/admin.json" "KUBECACHEDIR=$work/cache" \
+    timeout "$HANG_TIMEOUT_SECONDS" bash -eu "$1"
+}
+
+# Succeeds if the block does, and prints the output that the guide shows.
 prints_expected_output() { # file
-  local output pattern
-  pattern=$(sed -e 's/[][*?\\]/\\&/g' -e 's/\.\.\./*/g' "${1%.sh}.text")
-  output=$(timeout "$HANG_TIMEOUT_SECONDS" bash -eu "$1") || return
-  echo "$output"
-  # shellcheck disable=SC2053 # It is a pattern.
-  [[ $output == $pattern ]]
+  local output
+  output=$(as_reader "$1") || return
+  diff --ignore-space-change "${1%.sh}.text" - <<<"$output"
 }
 
 run_block() { # file
@@ -30,7 +33,7 @@ run_block() { # file
   if [ -e "${1%.sh}.text" ]; then
     eventually "the output of $block" prints_expected_output "$1"
   else
-    timeout "$HANG_TIMEOUT_SECONDS" bash -eu "$1" || fail "$block"
+    as_reader "$1" || fail "$block"
   fi
   echo "ok: $block"
 }
@@ -89,8 +92,6 @@ forged=(--header 'X-Auth-Request-Email: mallory@example.com' --header 'X-Auth-Re
 mkdir "$work/blocks" "$work/reader"
 split_guide
 blocks=("$work"/blocks/*.sh)
-export lab E2E_BIN_DIR
-export -f e2e
 start_lab
 
 cd "$work/reader" || exit

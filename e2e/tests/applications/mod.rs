@@ -4,7 +4,7 @@
 mod ambient;
 mod bookinfo;
 mod containers;
-mod quickstart;
+mod demo;
 mod workloads;
 
 use anyhow::{Context as _, Result, ensure};

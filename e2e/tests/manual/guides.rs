@@ -3,8 +3,8 @@
 //!
 //! | block | treatment |
 //! |---|---|
-//! | `sh` | run with `bash -eu`; only files carry over to the next block |
-//! | `text` after `sh` | the expected output, where `...` is any text; the `sh` block is repeated until it matches |
+//! | `sh` | run with `bash -eu`; only files and background processes carry over to the next block |
+//! | `text` after `sh` | its real [`output`]; the `sh` block is repeated until it matches |
 //! | `yaml` | parsed; complete manifests must also pass `ambient analyze` |
 //! | `shell` | not run |
 
@@ -23,12 +23,12 @@ use e2e::topology::{IpamMode, Layout};
 use serde_json::{Value, json};
 
 use crate::manual::page::{self, Block};
-use crate::manual::{E2E, REPOSITORY, metrics, program};
+use crate::manual::terminal::Terminal;
+use crate::manual::{E2E, REPOSITORY, metrics, output, program};
 
-/// These share a lab, in this order. Each cleans up in its last block, except that the last page leaves its CA.
-const ONE_CLUSTER: [&str; 14] = [
+/// These share a lab, in this order. Each cleans up in its last block.
+const ONE_CLUSTER: [&str; 12] = [
     "troubleshooting.md",
-    "quickstart.md",
     "guides/authorization.md",
     "guides/egress-and-dns.md",
     "guides/ingress.md",
@@ -40,10 +40,18 @@ const ONE_CLUSTER: [&str; 14] = [
     "guides/telemetry.md",
     "guides/virtual-machines.md",
     "guides/wasm-plugins.md",
-    "guides/certificates.md",
 ];
 /// These need the features that the tour enables.
 const OPT_IN: [&str; 2] = ["guides/network-policy.md", "guides/udp.md"];
+/// These mostly wait, so they run beside [`ONE_CLUSTER`], in the lab of [`OPT_IN`]. They come first there, because
+/// a restart of the control plane would delay the rotation of the root.
+const SET_UP: [&str; 3] = [
+    "guides/certificates.md",
+    "quickstart.md",
+    "guides/waypoints.md",
+];
+/// Its command is [`USE_SAMPLE_PODS`].
+const SAMPLE_PODS: &str = "guides/README.md";
 const TWO_NETWORKS: &str = "guides/multi-network.md";
 const LINKERD: &str = "guides/migrating-from-linkerd.md";
 const IPAM: &str = "guides/ipam.md";
@@ -56,15 +64,67 @@ const RUN_ELSEWHERE: [(&str, &str); 2] = [
 /// Only guards against a hang. An unoptimized waypoint needs minutes to compile a Go module while other suites run.
 const BLOCK_TIMEOUT: Duration = HANG_TIMEOUT.saturating_mul(4);
 
-/// The exit status of `timeout` when it has ended its command.
-const TIMED_OUT: i32 = 124;
-
-/// Makes `e2e` and `ambient --lab` address the test's lab. With an alias, `$!` is the ID of the `e2e` process.
-const PRELUDE: &str = r#"shopt -s expand_aliases
-alias e2e='"$E2E" --lab "$LAB"'
-PATH=${AMBIENT%/*}:$PATH
-ambient() { "$AMBIENT" "${@/#--lab/--lab=$LAB}"; }
+/// Replaces the lab's pods with those of a reader's cluster, on the nodes that the pages show.
+const USE_SAMPLE_PODS: &str = r#"
+kubectl delete -f deploy/samples/guides.yaml -l app
+kubectl delete -n shop authorizationpolicy/web-refuses-stranger service/{web,web-headless,vault}
+kubectl create -f deploy/samples/guides.yaml --dry-run=client -o json |
+  jq 'if .kind == "Pod" then .spec.nodeName = (if .metadata.name | IN("web-b", "vault", "ledger") then "node-b" else "node-a" end) else . end' |
+  kubectl apply -f -
+kubectl wait pods -A --all --for=condition=Ready --timeout=2m
 "#;
+
+/// A step that a page leaves to its reader, or a claim that it has no command for.
+struct HostStep {
+    page: &'static str,
+    /// The step runs before the first block that contains this text.
+    before: &'static str,
+    script: &'static str,
+}
+
+const HOST_STEPS: [HostStep; 6] = [
+    HostStep {
+        page: "guides/egress-and-dns.md",
+        before: "host-api.lab.example",
+        script: r#"
+openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=external -keyout external.pem -out external.pem
+for port in 443 8443; do
+  e2e --lab "$LAB" exec resolver -- openssl s_server -quiet -www -accept $port -cert external.pem &
+done"#,
+    },
+    HostStep {
+        page: "guides/virtual-machines.md",
+        before: "healthz/ready",
+        script: r#"e2e --lab "$LAB" exec external -- e2e serve http &"#,
+    },
+    HostStep {
+        page: "guides/wasm-plugins.md",
+        before: "$MODULE_URL",
+        script: r#"module=$("$REPOSITORY/e2e/wasm/build"); echo "MODULE_URL=file://$module" >>environment"#,
+    },
+    HostStep {
+        page: "guides/certificates.md",
+        before: "rollout restart",
+        script: r#"for node in a b; do e2e --lab "$LAB" upgrade ztunnel-$node; done"#,
+    },
+    HostStep {
+        page: TWO_NETWORKS,
+        before: "--context",
+        script: r#"
+rename() { jq --arg name "$1" 'walk(if . == "test" or . == "admin" then $name else . end)' "$2/admin.json" >"$1.json"; }
+rename east "$EAST"
+rename west "$WEST"
+echo KUBECONFIG=east.json:west.json >>environment"#,
+    },
+    HostStep {
+        page: IPAM,
+        before: "kubectl delete",
+        script: r#"
+e2e --lab "$LAB" kill ipam-agent-b --stay-down
+e2e --lab "$LAB" exec shop/client -- curl -sf vault.shop
+e2e --lab "$LAB" start ipam-agent-b"#,
+    },
+];
 
 #[test]
 fn every_guide_is_run() -> Result<()> {
@@ -78,7 +138,8 @@ fn every_guide_is_run() -> Result<()> {
             ensure!(
                 ONE_CLUSTER.contains(&page.as_str())
                     || OPT_IN.contains(&page.as_str())
-                    || [TWO_NETWORKS, LINKERD, IPAM].contains(&page.as_str()),
+                    || SET_UP.contains(&page.as_str())
+                    || [SAMPLE_PODS, TWO_NETWORKS, LINKERD, IPAM].contains(&page.as_str()),
                 "no test runs docs/{page}; add it to {}",
                 file!()
             );
@@ -89,39 +150,46 @@ fn every_guide_is_run() -> Result<()> {
 
 #[test]
 fn the_commands_for_one_cluster_work() -> Result<()> {
-    static LAB: SharedLab = SharedLab::new("manual", E2E);
+    let shared = SharedLab::with_api_server("manual", E2E);
+    Terminal::open(shared.lab())?.run(USE_SAMPLE_PODS)?;
     for page in ONE_CLUSTER {
-        run_page(LAB.lab(), page, metrics::check_scrapes)?;
+        run_page(shared.lab(), page, metrics::check_scrapes)?;
     }
     Ok(())
 }
 
 #[test]
-fn the_commands_for_opt_in_features_work() -> Result<()> {
-    static LAB: SharedLab = SharedLab::with_manifest("manual-opt-in", E2E, || {
-        ztunnels_with(&[("ENABLE_UDP", "true")])
-    });
-    LAB.lab().enforce_network_policy()?;
+fn the_commands_for_opt_in_features_and_set_up_work() -> Result<()> {
+    let shared = SharedLab::with_api_server("manual-opt-in", E2E);
+    for page in SET_UP {
+        run_page(shared.lab(), page, metrics::check_scrapes)?;
+    }
+
+    let terminal = Terminal::open(shared.lab())?;
+    let ztunnels = ztunnels_with(&[("ENABLE_UDP", "true")]);
+    fs::write(terminal.directory().join("ztunnels.yaml"), ztunnels)?;
+    terminal.run("kubectl delete -f ztunnels.yaml; kubectl create -f ztunnels.yaml; kubectl wait -f ztunnels.yaml --for=condition=Ready --timeout=2m")?;
+    shared.lab().enforce_network_policy()?;
     for page in OPT_IN {
-        run_page(LAB.lab(), page, metrics::check_scrapes)?;
+        run_page(shared.lab(), page, metrics::check_scrapes)?;
     }
     Ok(())
 }
 
 #[test]
 fn the_commands_for_two_networks_work() -> Result<()> {
-    static LAB: SharedLab = SharedLab::with_layout(Layout::TwoNetworks, "manual-2", E2E);
-    run_page(LAB.lab(), TWO_NETWORKS, |_| Ok(()))
+    let shared = SharedLab::with_layout(Layout::TwoNetworks, "manual-2", E2E).on_api_servers();
+    run_page(shared.lab(), TWO_NETWORKS, |_| Ok(()))
 }
 
 #[test]
 fn the_commands_for_linkerd_work() -> Result<()> {
-    static LAB: SharedLab = SharedLab::new("manual-linkerd", E2E).with_linkerd();
-    run_page(LAB.lab(), LINKERD, |_| Ok(()))
+    let shared = SharedLab::with_api_server("manual-linkerd", E2E).with_linkerd();
+    run_page(shared.lab(), LINKERD, |_| Ok(()))
 }
 
 #[test]
-#[ignore = "starts an API server: `.ci/full ipam` runs it"]
+#[ignore = "slow: `.ci/full ipam` runs it"]
 fn the_commands_for_ipam_work() -> Result<()> {
     let start = StartOptions {
         name: format!("manual-ipam-{}", std::process::id()),
@@ -143,93 +211,64 @@ fn the_commands_for_ipam_work() -> Result<()> {
 
 /// Runs the `sh` blocks of a page. Calls `inspect` before the last one, while the page's waypoint still runs.
 fn run_page(lab: &Lab, page: &str, inspect: fn(&Lab) -> Result<()>) -> Result<()> {
-    let empty = tempfile::tempdir()?;
-    let directory = match page {
-        "quickstart.md" | "guides/wasm-plugins.md" => Path::new(REPOSITORY),
-        _ => empty.path(),
-    };
+    let terminal = Terminal::open(lab)?;
+    let mut host_step = HOST_STEPS.iter().find(|step| step.page == page);
     let blocks = page::blocks(page)?;
     let is_script = |block: &Block| block.language == "sh";
     let last = blocks.iter().rposition(is_script);
     let last = last.with_context(|| format!("docs/{page} has no sh block"))?;
-    for (index, block) in blocks.iter().enumerate().filter(|(_, b)| is_script(b)) {
+    for (index, block) in blocks.iter().enumerate() {
+        if let Some(step) = host_step.take_if(|step| block.text.contains(step.before)) {
+            terminal.run_on_host(step.script).context(step.script)?;
+        }
+        if !is_script(block) {
+            continue;
+        }
         if index == last {
             inspect(lab)?;
         }
-        let run = || run_script(lab, directory, &block.text);
+
         let result = match blocks.get(index + 1).filter(|next| next.language == "text") {
-            None => run().map(drop),
-            Some(expected) => eventually(&expected.text, BLOCK_TIMEOUT, || {
-                let output = run()?;
-                ensure!(matches(&expected.text, &output), "got:\n{output}");
-                Ok(())
-            }),
+            None => terminal.run(&block.text).map(drop),
+            Some(shown) => run_until_output(&terminal, block, shown),
         };
         if result.is_err() {
             // A page writes the logs of the programs that it starts itself, such as a machine's ztunnel.
             eprint!(
                 "{}{}",
                 logs::excerpts(&lab.state().logs()),
-                logs::excerpts(directory)
+                logs::excerpts(terminal.directory())
             );
         }
         result.with_context(|| format!("{}:\n{}", block.location, block.text))?;
     }
+    ensure!(host_step.is_none(), "docs/{page} has no block for its step");
     Ok(())
 }
 
-/// Returns the standard output of a script that must succeed.
-fn run_script(lab: &Lab, directory: &Path, script: &str) -> Result<String> {
-    let output = Command::new("timeout")
-        .arg(HANG_TIMEOUT.as_secs().to_string())
-        .args(["bash", "-euc", &[PRELUDE, script].concat()])
-        .current_dir(directory)
-        .envs([("E2E", E2E), ("LAB", lab.name())])
-        .env("AMBIENT", program("ambient"))
-        .output()?;
-    ensure!(
-        output.status.code() != Some(TIMED_OUT),
-        "a command hung; those before it printed {output:?}"
-    );
-    ensure!(output.status.success(), "{output:?}");
-    Ok(String::from_utf8_lossy(&output.stdout).replace('\r', ""))
-}
-
-/// Whether all of `output` matches `pattern`, in which `...` is any text.
-fn matches(pattern: &str, output: &str) -> bool {
-    let parts: Vec<&str> = pattern.trim().split("...").collect();
-    let [prefix, middle @ .., suffix] = &parts[..] else {
-        return output.trim() == pattern.trim();
-    };
-    let rest = output.trim().strip_prefix(prefix);
-    rest.and_then(|rest| rest.strip_suffix(suffix))
-        .and_then(|rest| {
-            middle
-                .iter()
-                .try_fold(rest, |rest, part| Some(rest.split_once(part)?.1))
-        })
-        .is_some()
-}
-
-#[test]
-fn only_an_ellipsis_matches_other_text() {
-    for (pattern, output, expected) in [
-        ("200\n", " 200", true),
-        ("200", "200\n403", false),
-        ("a...b...c", "a\n1b2c", true),
-        ("a...", "ba", false),
-        ("...a", "ab", false),
-        ("...a...b...", "ba", false),
-        ("a...a", "a", false),
-    ] {
-        assert_eq!(matches(pattern, output), expected, "{pattern} {output}");
-    }
+fn run_until_output(terminal: &Terminal<'_>, script: &Block, shown: &Block) -> Result<()> {
+    let varies: Vec<&str> = shown.varies.split_terminator(',').collect();
+    eventually(&shown.text, BLOCK_TIMEOUT, || {
+        let actual = terminal.run(&script.text)?;
+        ensure!(
+            output::matches(&shown.text, &actual, &varies)?,
+            "got:\n{actual}"
+        );
+        Ok(())
+    })
 }
 
 #[test]
 fn the_manifests_have_no_findings() -> Result<()> {
     let elsewhere = RUN_ELSEWHERE.map(|(page, _)| page);
-    for page in [&ONE_CLUSTER[..], &[TWO_NETWORKS, LINKERD, IPAM], &elsewhere].concat() {
+    for page in [
+        &ONE_CLUSTER[..],
+        &SET_UP,
+        &[TWO_NETWORKS, LINKERD, IPAM],
+        &elsewhere,
+    ]
+    .concat()
+    {
         let mut manifests = Vec::new();
         for block in page::blocks(page)?.iter().filter(|b| b.language == "yaml") {
             manifests.extend(manifest(&block.text).context(block.location.clone())?);

@@ -3,6 +3,7 @@
 //!
 //! - [`guides`]: runs the commands and checks the manifests of the quickstart, the troubleshooting page and the guides
 //! - [`cli`], [`metrics`], [`settings`]: generate their reference pages; `BLESS=1` rewrites them
+//! - [`terminal`], [`output`]: run a page's commands, and compare their output
 //! - [`page`]: reads and updates Markdown
 
 #![expect(clippy::unwrap_used, reason = "test helpers may panic")]
@@ -11,8 +12,10 @@ mod cli;
 mod findings;
 mod guides;
 mod metrics;
+mod output;
 mod page;
 mod settings;
+mod terminal;
 
 use std::path::{Path, PathBuf};
 use std::sync::LazyLock;

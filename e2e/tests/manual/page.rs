@@ -14,6 +14,8 @@ pub(crate) struct Block {
     /// `FILE:LINE` of the opening fence.
     pub(crate) location: String,
     pub(crate) language: String,
+    /// The list after `varies=` in the opening fence.
+    pub(crate) varies: String,
     pub(crate) text: String,
 }
 
@@ -30,11 +32,13 @@ pub(crate) fn blocks(page: &str) -> Result<Vec<Block>> {
     let mut lines = markdown.lines().zip(1..);
     let mut blocks = Vec::new();
     while let Some((line, number)) = lines.next() {
-        if let Some(language) = line.trim_start().strip_prefix("```") {
+        if let Some(info) = line.trim_start().strip_prefix("```") {
+            let (language, varies) = info.split_once(" varies=").unwrap_or((info, ""));
             let body = lines.by_ref().take_while(|(line, _)| line.trim() != "```");
             blocks.push(Block {
                 location: format!("docs/{page}:{number}"),
                 language: language.to_owned(),
+                varies: varies.to_owned(),
                 text: body.flat_map(|(line, _)| [line, "\n"]).collect(),
             });
         }

@@ -1,5 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
-# Two services, frontend and orders, as they would be written for any cluster. See docs/quickstart.md.
+# Two services, frontend and orders, as they would be written for any cluster.
 apiVersion: v1
 kind: ServiceAccount
 metadata: {name: frontend}

@@ -1,12 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What the manifests of `docs/quickstart.md` do beyond that page, which the `manual` suite runs.
+//! The life cycle of an application in a lab without an API server: its manifests, a waypoint and policies.
 
 use anyhow::{Result, ensure};
 
 use crate::applications::{get_until, lab, pod, pods};
 
 fn manifest(name: &str) -> String {
-    format!("{}/quickstart/{name}.yaml", env!("CARGO_MANIFEST_DIR"))
+    format!(
+        "{}/tests/applications/demo/{name}.yaml",
+        env!("CARGO_MANIFEST_DIR")
+    )
 }
 
 #[test]
