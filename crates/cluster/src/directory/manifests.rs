@@ -314,7 +314,7 @@ impl ManifestStore {
                 }
                 let active = state.sources.first().and_then(|path| self.files.get(path));
                 let has_moved_here =
-                    !definition.is_placeholder && active.is_some_and(|file| file.only_retains(key));
+                    definition.is_current() && active.is_some_and(|file| file.only_retains(key));
                 let position = if has_moved_here {
                     0
                 } else {
@@ -497,6 +497,11 @@ impl ManifestStore {
             let order = precedence
                 .get(&key.to_string())
                 .map_or(&[][..], Vec::as_slice);
+            let mut definitions = state
+                .sources
+                .iter()
+                .filter_map(|path| self.files.get(path)?.definition(key));
+            let is_newly_defined = order.is_empty() && definitions.any(Definition::is_current);
             state.sources.sort_by_cached_key(|path| {
                 let rank = order
                     .iter()
@@ -504,7 +509,7 @@ impl ManifestStore {
                 let file = previous.entry(Arc::clone(path)).or_insert_with(|| {
                     ManifestFile::restored(snapshots.load(path).unwrap_or_default())
                 });
-                let has_moved_away = order.is_empty()
+                let has_moved_away = is_newly_defined
                     && self
                         .files
                         .get(path)

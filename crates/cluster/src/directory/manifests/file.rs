@@ -83,6 +83,11 @@ impl Definition {
         }
     }
 
+    /// Whether this is the object as the file's text has it.
+    pub(super) fn is_current(&self) -> bool {
+        !self.is_placeholder && !self.is_retained
+    }
+
     fn retained(&self) -> Self {
         Self {
             line: None,
@@ -276,14 +281,10 @@ impl ManifestFile {
         self.mentions.contains(&xxh64(word.as_bytes(), 0))
     }
 
-    /// Whether the object is kept only because the file is invalid, while the text is about other objects.
+    /// Whether the object is kept only because the file is invalid.
     pub(super) fn only_retains(&self, key: &ObjectKey) -> bool {
-        let names_others = !self.mentions.is_empty() || !self.waiting.is_empty();
-        names_others
-            && !self.names(key)
-            && self
-                .definition(key)
-                .is_some_and(|definition| definition.is_retained)
+        self.definition(key)
+            .is_some_and(|definition| definition.is_retained)
     }
 
     pub(super) fn definitions(&self) -> impl Iterator<Item = (&Arc<ObjectKey>, &Definition)> {

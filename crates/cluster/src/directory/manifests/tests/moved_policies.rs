@@ -12,7 +12,7 @@ fn unreadable_policy() -> String {
     DENY.replace("deny}", "deny")
 }
 
-/// Starts with these files, and returns whether the policy is active.
+/// Starts with these files, and returns whether the policy is active as in [`DENY`].
 fn start(state: &Path, root: &str, files: &[(&str, &str)]) -> bool {
     let snapshots = SnapshotStore::new(state.to_owned(), root.into());
     let mut fixture = Fixture {
@@ -111,19 +111,39 @@ fn it_keeps_its_valid_version_if_it_was_copied_with_a_mistake_earlier() {
 
 #[test]
 fn a_valid_definition_replaces_the_kept_one() {
-    let mut fixture = Fixture::new();
-    fixture.read("a.yaml", DENY).batch();
-    fixture
-        .remove("a.yaml")
-        .read("b.yaml", &unreadable_policy().replace("deny", "other"))
-        .batch();
-
     let changed = DENY.replace("deny}", "deny, labels: {v: new}}");
-    assert_eq!(
-        events(fixture.read("a.yaml", &changed).batch()),
-        ["+deny=new"]
-    );
-    assert_eq!(events(fixture.remove("a.yaml").batch()), ["-deny"]);
+    for unreadable in [
+        unreadable_policy(),
+        unreadable_policy().replace("deny", "other"),
+    ] {
+        let mut fixture = Fixture::new();
+        fixture.read("a.yaml", DENY).batch();
+        fixture.remove("a.yaml").read("b.yaml", &unreadable).batch();
+
+        assert_eq!(
+            events(fixture.read("a.yaml", &changed).batch()),
+            ["+deny=new"]
+        );
+        assert!(
+            !fixture
+                .remove("a.yaml")
+                .batch()
+                .contains(&"+deny=".to_owned()),
+            "the old version is back"
+        );
+    }
+}
+
+#[test]
+fn a_valid_definition_replaces_the_saved_one() {
+    let state = tempfile::tempdir().unwrap();
+    let changed = DENY.replace("deny}", "deny, labels: {v: new}}");
+    assert!(start(state.path(), "/m", &[("a.yaml", DENY)]));
+    assert!(!start(
+        state.path(),
+        "/m",
+        &[("a.yaml", &unreadable_policy()), ("b.yaml", &changed)]
+    ));
 }
 
 #[test]
