@@ -10,7 +10,7 @@
 //! | [`gateway_policy`] | Culvert's own kind |
 //! | [`linkerd`] | Linkerd's API types and annotations |
 //! | [`slim`] | built-in kinds with few fields, for address management |
-//! | [`labels`] | label selectors: validation and matching |
+//! | [`labels`], [`placement`] | label selectors, and the nodes of a DaemonSet |
 //! | [`restriction`] | the annotations and labels that restrict access, and their misspellings |
 //! | `open_enum`, `defect` | how those types keep unknown values, and record what was dropped |
 //! | `object`, `packed` | the table of kinds, keys, and an object of any kind, typed or compact |
@@ -37,6 +37,7 @@ mod object;
 mod open_enum;
 mod packed;
 pub mod parse;
+pub mod placement;
 mod problem;
 pub mod quantity;
 pub mod restriction;

@@ -8,16 +8,12 @@
 
 use std::time::Duration;
 
-use cluster::k8s_openapi::api::core::v1::{NodeSelector, NodeSelectorRequirement};
-use cluster::kinds::LabelSelectorRequirement;
-use cluster::kinds::labels::Requirement;
+use cluster::kinds::placement::{Node, Placement};
 use cluster::{Client, RequestError};
 use http::Request;
 use serde::Deserialize as _;
 use serde_json::Value;
 use tracing::warn;
-
-use super::enroll::Labels;
 
 /// Node annotation. `true` means that an agent of another DaemonSet takes over.
 const HANDOVER_ANNOTATION: &str = "culvert.io/agent-handover";
@@ -78,64 +74,11 @@ impl ExitAction {
     }
 }
 
-/// Whether a DaemonSet's node selector and required node affinity match a node. What cannot be evaluated counts as a
-/// match, so that the plugin stays and no pod starts uncaptured.
+/// What cannot be read counts as a match, so that the plugin stays and no pod starts uncaptured.
 fn selects(daemon_set: &Value, node: &Value) -> bool {
-    let pod = &daemon_set["spec"]["template"]["spec"];
-    let labels = Labels::deserialize(&node["metadata"]["labels"]).unwrap_or_default();
-    let required_labels = Labels::deserialize(&pod["nodeSelector"]).unwrap_or_default();
-    let mut required_labels = required_labels.iter();
-    if !required_labels.all(|(key, value)| labels.get(key) == Some(value)) {
-        return false;
-    }
-
-    let affinity =
-        &pod["affinity"]["nodeAffinity"]["requiredDuringSchedulingIgnoredDuringExecution"];
-    let Ok(affinity) = NodeSelector::deserialize(affinity) else {
-        return true;
-    };
-    let name = node["metadata"]["name"].as_str().unwrap_or_default();
-    let fields = Labels::from([("metadata.name".to_owned(), name.to_owned())]);
-
-    affinity.node_selector_terms.into_iter().any(|term| {
-        let mut on_labels = term.match_expressions.into_iter().flatten();
-        let mut on_fields = term.match_fields.into_iter().flatten();
-        on_labels.all(|requirement| is_met(requirement, &labels))
-            && on_fields.all(|requirement| is_met(requirement, &fields))
-    })
-}
-
-/// A node selector has the operators of a label selector, and `Gt` and `Lt`.
-fn is_met(requirement: NodeSelectorRequirement, labels: &Labels) -> bool {
-    let number = |text: Option<&String>| text?.parse::<i64>().ok();
-    let actual = number(labels.get(&requirement.key));
-    let bound = number(requirement.values.iter().flatten().next());
-    match requirement.operator.as_str() {
-        "Gt" => {
-            return actual
-                .zip(bound)
-                .is_some_and(|(actual, bound)| actual > bound);
-        }
-        "Lt" => {
-            return actual
-                .zip(bound)
-                .is_some_and(|(actual, bound)| actual < bound);
-        }
-        _ => {}
-    }
-
-    let expression = LabelSelectorRequirement {
-        key: requirement.key,
-        operator: requirement.operator,
-        values: requirement.values,
-    };
-    match Requirement::from_expression(&expression) {
-        Ok(requirement) => requirement.matches(labels),
-        Err(error) => {
-            warn!(%error, "ignoring an invalid node affinity of the agent's DaemonSet");
-            true
-        }
-    }
+    let placement =
+        Placement::deserialize(&daemon_set["spec"]["template"]["spec"]).unwrap_or_default();
+    Node::deserialize(node).map_or(true, |node| placement.selects(&node))
 }
 
 /// Looks up the agent's DaemonSet and node. If the API server is unreachable the plugin stays, so that no pod starts
@@ -231,59 +174,5 @@ mod tests {
                 .map(|actual| actual != ExitAction::Keep);
             assert_eq!(actual, uninstall, "{response:?}");
         }
-    }
-
-    /// Asserts whether a DaemonSet with this pod spec selects node `a` with these labels.
-    fn check(pod: Value, labels: Value, expected: bool) {
-        let daemon_set = json!({"spec": {"template": {"spec": pod}}});
-        let node = json!({"metadata": {"name": "a", "labels": labels}});
-        assert_eq!(selects(&daemon_set, &node), expected, "{daemon_set} {node}");
-    }
-
-    #[test]
-    fn node_selection_matches_the_scheduler() {
-        let linux = json!({"nodeSelector": {"kubernetes.io/os": "linux"}});
-        check(
-            linux.clone(),
-            json!({"kubernetes.io/os": "linux", "x": "y"}),
-            true,
-        );
-        check(linux.clone(), json!({"kubernetes.io/os": "windows"}), false);
-        check(linux, json!(null), false);
-        check(json!({}), json!(null), true);
-        let affinity = |terms: Value| {
-            let required = json!({"nodeSelectorTerms": terms});
-            json!({"affinity": {"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": required}}})
-        };
-        let affinity_with = |operator: &str, values: Value| {
-            let requirement = json!({"key": "k", "operator": operator, "values": values});
-            affinity(json!([{"matchExpressions": [requirement]}]))
-        };
-        for (operator, values, with_label, without_label) in [
-            ("In", json!(["5", "6"]), true, false),
-            ("In", json!(["6"]), false, false),
-            ("NotIn", json!(["5"]), false, true),
-            ("Exists", json!(null), true, false),
-            ("DoesNotExist", json!(null), false, true),
-            ("Gt", json!(["4"]), true, false),
-            ("Gt", json!(["5"]), false, false),
-            ("Lt", json!(["6"]), true, false),
-            // An unknown operator matches, so the plugin stays.
-            ("Near", json!(["5"]), true, true),
-        ] {
-            check(
-                affinity_with(operator, values.clone()),
-                json!({"k": "5"}),
-                with_label,
-            );
-            check(affinity_with(operator, values), json!({}), without_label);
-        }
-        // Terms are ORed; the requirements within a term are ANDed.
-        let name = |name: &str| json!({"matchFields": [{"key": "metadata.name", "operator": "In", "values": [name]}]});
-        check(affinity(json!([name("b"), name("a")])), json!({}), true);
-        check(affinity(json!([name("b")])), json!({}), false);
-        let mut both = name("a");
-        both["matchExpressions"] = json!([{"key": "k", "operator": "Exists"}]);
-        check(affinity(json!([both])), json!({}), false);
     }
 }
