@@ -2,10 +2,11 @@
 //! `ambient install` and `upgrade`: render the embedded chart, and apply it.
 //!
 //! Nothing but the namespace is changed before every check has passed: ownership in [`plan`] and [`crds`], the API server's
-//! dry run, and the nodes' [`preflight`]. The [`record`] is written first, so that `upgrade` and [`uninstall`] can continue
-//! an interrupted run.
+//! dry run, [`disruption`] and the nodes' [`preflight`]. The [`record`] is written first, so that `upgrade` and [`uninstall`]
+//! can continue an interrupted run.
 
 mod crds;
+mod disruption;
 mod objects;
 mod plan;
 mod platform;
@@ -66,6 +67,9 @@ pub(crate) struct UpgradeArguments {
     /// Allow values that turn off a part of address management while pods or Services have addresses
     #[arg(long)]
     delete_ipam: bool,
+    /// Allow values that disrupt running pods, such as another trust domain, or fewer nodes for ztunnel
+    #[arg(long)]
+    force: bool,
     #[command(flatten)]
     common: Arguments,
 }
@@ -111,6 +115,7 @@ pub(crate) fn upgrade(
     UpgradeArguments {
         reset_values,
         delete_ipam,
+        force,
         common,
     }: &UpgradeArguments,
 ) -> CommandResult {
@@ -149,6 +154,9 @@ pub(crate) fn upgrade(
             ),
         ));
     }
+    if !force {
+        disruption::refuse(cluster, &record, &plan)?;
+    }
     execute(common, &plan)
 }
 
@@ -156,6 +164,7 @@ fn execute(arguments: &Arguments, plan: &Plan) -> CommandResult {
     let Arguments {
         cluster, timeout, ..
     } = arguments;
+    disruption::warn_of_excluded_nodes(cluster, plan)?;
     if arguments.dry_run.is_some() {
         if cluster.find::<Object>(NAMESPACES, NAMESPACE)?.is_some() {
             objects::validate(cluster, &plan.objects)?;
@@ -236,8 +245,11 @@ fn verify(arguments: &Arguments, plan: &Plan) -> CommandResult {
         }
         text = check::table(&findings) + "\n";
     }
-    let next =
-        "To add a namespace:\n  kubectl label namespace NAMESPACE istio.io/dataplane-mode=ambient";
+    let next = if plan.is_upgrade {
+        "The control plane replaces outdated waypoints and gateways."
+    } else {
+        "To add a namespace:\n  kubectl label namespace NAMESPACE istio.io/dataplane-mode=ambient"
+    };
     Ok((
         format!("{text}Culvert {VERSION} is ready. {next}\n"),
         ExitCode::SUCCESS,

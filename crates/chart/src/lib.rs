@@ -126,8 +126,9 @@ pub fn gateway_api() -> impl Iterator<Item = &'static str> {
 /// # Errors
 /// It is not YAML.
 pub fn documents(yaml: &str) -> Result<Vec<Value>, Error> {
-    let documents: Vec<Value> =
-        serde_saphyr::from_multiple(yaml).map_err(|error| Error::Syntax(error.to_string()))?;
+    let documents: Vec<Value> = serde_saphyr::from_multiple(yaml).map_err(|error| {
+        Error::Syntax(error.render_with_formatter(&serde_saphyr::UserMessageFormatter))
+    })?;
     Ok(documents
         .into_iter()
         .filter(|document| !document.is_null())

@@ -95,6 +95,11 @@ WARNING: devices has no effect without l2announcements.enabled
 {{- if .Values.k8sClientRateLimit }}
 WARNING: k8sClientRateLimit has no effect: the agents do not limit their requests
 {{- end }}
+{{- range $class, $patches := .Values.gatewayClasses }}
+{{- if not (has $class (list "istio" "istio-waypoint" "istio-east-west")) }}
+WARNING: gatewayClasses.{{ $class }} is none of the built-in classes istio, istio-waypoint and istio-east-west
+{{- end }}
+{{- end }}
 {{- $supported := list "imagePullSecrets" "imagePullPolicy" "defaultNodeSelector" "defaultTolerations" "proxy.clusterDomain" "multiCluster.clusterName" }}
 {{- if (.Values.multiCluster).enabled }}{{ $supported = append $supported "network" }}{{ end }}
 {{- $platforms := list "eks" "gke" "aks" "k3s" "k3d" "microk8s" "minikube" "openshift" }}

@@ -6,7 +6,7 @@ use std::process::Command;
 use anyhow::{Context as _, Result, ensure};
 use e2e::harness::clients::Client::{Helm, Kubectl};
 use e2e::kubernetes::Cluster;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use super::ambient_cli::ambient;
 use super::fixture::{namespace, policy};
@@ -14,6 +14,15 @@ use super::fixture::{namespace, policy};
 const NO_NODES: &str = "--skip-preflight --no-wait --set image.registry=r.example";
 const GRANTS: &str = "referencegrants.gateway.networking.k8s.io";
 const POLICIES: &str = "authorizationpolicies.security.istio.io";
+
+fn captured_pod() -> Value {
+    json!({
+        "apiVersion": "v1", "kind": "Pod",
+        "metadata": {"namespace": "shop", "name": "web", "annotations": {"ambient.istio.io/redirection": "enabled"}},
+        "spec": {"containers": [{"name": "app", "image": "culvert/app"}]},
+        "status": {"phase": "Running", "podIP": "10.0.0.5"},
+    })
+}
 
 struct Terminal<'c>(&'c Cluster);
 
@@ -91,7 +100,7 @@ async fn an_upgrade_changes_only_what_is_ours() -> Result<()> {
     terminal.apply(
         "upgrade --set podMonitor.enabled=true,istiod.replicas=5",
         2,
-        "PodMonitor",
+        "no PodMonitor CRD",
     )?;
     terminal.apply("upgrade --set sideBySide=true", 2, "would rename it")?;
     terminal.apply("upgrade --set meshConfig=null", 0, "applying 14 CRDs")?;
@@ -115,14 +124,8 @@ async fn an_uninstall_keeps_what_is_in_use() -> Result<()> {
     cluster.start_controllers()?;
     let terminal = Terminal(&cluster);
     terminal.apply("install --set ipam.enabled=true", 0, "is applied")?;
-    let pod = json!({
-        "apiVersion": "v1", "kind": "Pod",
-        "metadata": {"namespace": "shop", "name": "web", "annotations": {"ambient.istio.io/redirection": "enabled"}},
-        "spec": {"containers": [{"name": "app", "image": "culvert/app"}]},
-        "status": {"phase": "Running", "podIP": "10.0.0.5"},
-    });
     let policy = policy("nobody", &json!([{}]));
-    for object in [&namespace("shop"), &pod, &policy] {
+    for object in [&namespace("shop"), &captured_pod(), &policy] {
         cluster.put(object).await?;
     }
 
@@ -159,6 +162,54 @@ async fn an_uninstall_keeps_what_is_in_use() -> Result<()> {
         "Keeping the namespace",
     )?;
     ensure!(!terminal.has("crds,daemonsets,secrets,validatingadmissionpolicies")?);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn an_upgrade_that_disrupts_running_pods_needs_force() -> Result<()> {
+    let cluster = Cluster::pooled().await?;
+    let terminal = Terminal(&cluster);
+    terminal.apply("install --set crds=false", 0, "is applied")?;
+    terminal.apply("upgrade --dry-run --set clusterId=west", 0, "west")?;
+
+    let node = |name| {
+        json!({
+            "apiVersion": "v1", "kind": "Node",
+            "metadata": {"name": name, "labels": {"kubernetes.io/os": "linux", "pool": name}},
+            "spec": {"taints": [{"key": "reserved", "effect": "NoSchedule"}]},
+        })
+    };
+    let mut pod = captured_pod();
+    pod["spec"]["nodeName"] = "a".into();
+    for object in [node("a"), node("b"), namespace("shop"), pod] {
+        cluster.put(&object).await?;
+    }
+
+    for (change, status, expected) in [
+        (
+            "clusterId=west",
+            2,
+            r#"clusterId from "Kubernetes" to "west""#,
+        ),
+        (
+            "ztunnel.nodeSelector.pool=b",
+            2,
+            "ztunnel would leave the node a, where the pod shop/web",
+        ),
+        (
+            "cni.tolerations[0].key=other --dry-run",
+            2,
+            "istio-cni-node would leave the node a",
+        ),
+        (
+            "ztunnel.nodeSelector.pool=a",
+            0,
+            "excludes 1 of 2 nodes, such as b",
+        ),
+        ("ztunnel.nodeSelector.pool=b --force", 0, "is applied"),
+    ] {
+        terminal.apply(&format!("upgrade --set {change}"), status, expected)?;
+    }
     Ok(())
 }
 

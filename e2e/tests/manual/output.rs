@@ -8,7 +8,7 @@
 //! | `addresses` | IP addresses, and ephemeral ports |
 //! | `hosts` | the last part of an IP address or block |
 //! | `pods` | the generated suffix of a pod's name, and which pod of `web` responded |
-//! | `placement` | a pod's node, and whether two pods share a node |
+//! | `placement` | a pod's node |
 //! | `figures` | durations, ages, rates, and sizes other than 0 |
 //! | `samples` | a number above 0 at the end of a line |
 //! | `counts` | the counts of `uniq -c` for a random split, by three standard deviations |
@@ -39,7 +39,7 @@ fn normalized_lines(text: &str, varies: &[&str]) -> Result<Vec<String>> {
             "addresses" => r"(\d+(\.\d+){3}|\[?fd\d\d:[0-9a-f:]+\]?)(:[2-6]\d{4})?",
             "hosts" => r"(\.\d+|::[0-9a-f]*)[ /]",
             "pods" => r"-[0-9a-z]{6,10}-[0-9a-z]{5}\b|\bweb-[ab]\b",
-            "placement" => "mTLS|same-node|node-[ab]",
+            "placement" => "node-[ab]",
             "figures" => r"\b([\d.]+(µs|us|ms|s|m|rps))+\b|\b[1-9]\d*B\b",
             "samples" => r" [1-9]\d*\r?$",
             "counts" | "rows" => continue,
@@ -85,7 +85,7 @@ fn only_what_a_block_names_may_differ() -> Result<()> {
             "a-6f7c9d8b5-x2x4z",
             "b-54b4d67596-krzvc",
         ),
-        ("placement", "mTLS", "same-node", "no"),
+        ("placement", "node-a", "node-b", "<none>"),
         ("figures", "200 1.5ms", "200 900µs", "503 1.5ms"),
         ("samples", "total 1", "total 12", "total 0"),
         ("counts", "20 v2", "27 v2", "100 v2"),

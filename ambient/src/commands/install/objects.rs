@@ -163,8 +163,16 @@ pub(super) fn apply(cluster: &Cluster, objects: &[Value]) -> Result<(), Error> {
 
 /// Fails if the API server would refuse an object.
 pub(super) fn validate(cluster: &Cluster, objects: &[Value]) -> Result<(), Error> {
-    apply_with(cluster, objects, "--dry-run=server")
-        .map_err(|error| Error::new("the API server refuses the objects", error.cause))
+    apply_with(cluster, objects, "--dry-run=server").map_err(|error| {
+        if error.cause.contains(r#"no matches for kind "PodMonitor""#) {
+            Error::new(
+                "podMonitor.enabled",
+                "the cluster has no PodMonitor CRD; install the Prometheus Operator first",
+            )
+        } else {
+            Error::new("the API server refuses the objects", error.cause)
+        }
+    })
 }
 
 fn apply_with(cluster: &Cluster, objects: &[Value], mode: &str) -> Result<(), Error> {

@@ -26,6 +26,7 @@ pub(super) struct Plan {
     pub(super) obsolete: Vec<Entry>,
     pub(super) record: Record,
     pub(super) settings: Settings,
+    pub(super) is_upgrade: bool,
 }
 
 #[derive(Deserialize)]
@@ -91,6 +92,7 @@ impl Plan {
     }
 
     fn render(values: Values, target: Target) -> Result<Self, Error> {
+        let is_upgrade = target.is_upgrade;
         let chart::Rendered {
             manifests,
             settings,
@@ -122,6 +124,7 @@ impl Plan {
             obsolete: Vec::new(),
             record,
             settings,
+            is_upgrade,
         };
         for manifest in manifests {
             for mut object in chart::documents(&manifest.yaml)? {

@@ -13,6 +13,7 @@ use crate::client::kubectl::Cluster;
 use crate::kubernetes::{Object, Pod};
 
 const REDIRECTION: &str = "ambient.istio.io/redirection";
+const GATEWAY_NAME: &str = "gateway.networking.k8s.io/gateway-name";
 
 type Service = Object<ServiceSpec, ServiceStatus>;
 
@@ -51,11 +52,7 @@ pub(super) fn of_mesh(cluster: &Cluster, record: &Record) -> Result<BTreeSet<Str
     let mut users = BTreeSet::new();
     for pod in &pods {
         let namespace = &pod.metadata.namespace;
-        let is_captured = matches!(
-            pod.metadata.annotation(REDIRECTION),
-            Some("enabled" | "pending")
-        );
-        if is_captured && (is_alone || own_nodes.contains(&pod.spec.node_name)) {
+        if is_captured(pod) && (is_alone || own_nodes.contains(&pod.spec.node_name)) {
             users.insert(format!(
                 "the namespace {namespace} has pods in the mesh, which would have no TCP and no DNS"
             ));
@@ -64,8 +61,12 @@ pub(super) fn of_mesh(cluster: &Cluster, record: &Record) -> Result<BTreeSet<Str
             .all_containers()
             .any(|container| container.image.contains("culvert/waypoint"))
         {
+            let name = pod
+                .metadata
+                .label(GATEWAY_NAME)
+                .unwrap_or(&pod.metadata.name);
             users.insert(format!(
-                "the namespace {namespace} has a waypoint or a gateway"
+                "the namespace {namespace} has the waypoint or gateway {name}"
             ));
         }
     }
@@ -89,9 +90,7 @@ pub(super) fn of_addresses(cluster: &Cluster, record: &Record) -> Result<Option<
     {
         return Ok(None);
     }
-    let uses_network = |pod: &Pod| {
-        !pod.spec.host_network && !pod.status.pod_ip.is_empty() && !is_mesh_component(pod, record)
-    };
+    let uses_network = |pod: &Pod| has_pod_address(pod) && !is_mesh_component(pod, record);
     if (record.has("DaemonSet", "ipam-agent") || record.has("DaemonSet", "ipam-bgp"))
         && let Some(pod) = pods(cluster)?.into_iter().find(uses_network)
     {
@@ -103,6 +102,17 @@ pub(super) fn of_addresses(cluster: &Cluster, record: &Record) -> Result<Option<
         .iter()
         .find(|service| !service.status.load_balancer.ingress.is_empty());
     Ok(announced.map(|service| format!("the Service {}", service.metadata.full_name())))
+}
+
+pub(super) fn is_captured(pod: &Pod) -> bool {
+    matches!(
+        pod.metadata.annotation(REDIRECTION),
+        Some("enabled" | "pending")
+    )
+}
+
+pub(super) fn has_pod_address(pod: &Pod) -> bool {
+    !pod.spec.host_network && !pod.status.pod_ip.is_empty()
 }
 
 fn is_mesh_component(pod: &Pod, record: &Record) -> bool {
@@ -118,7 +128,7 @@ fn is_mesh_component(pod: &Pod, record: &Record) -> bool {
         })
 }
 
-fn pods(cluster: &Cluster) -> Result<Vec<Pod>, Error> {
+pub(super) fn pods(cluster: &Cluster) -> Result<Vec<Pod>, Error> {
     let mut pods: Vec<Pod> = cluster.items("/api/v1/pods")?;
     pods.retain(|pod| !pod.has_ended() && pod.metadata.deletion_timestamp.is_none());
     Ok(pods)
