@@ -5,10 +5,8 @@
 {{- /* The full name of an image. The arguments are the context and its short name. No one can own the default registry, which a
 release replaces with its own. */ -}}
 {{- define "culvert.image" -}}
-{{- $root := first . }}
-{{- $image := $root.Values.image }}
-{{- $image.registry | default "registry.invalid" }}/culvert/{{ last . }}:{{ $image.tag | default $root.Chart.AppVersion }}
-{{- with get ($image.digests | default dict) (last .) }}@{{ . }}{{ end }}
+{{- (first .).Values.image.registry | default "registry.invalid" }}/culvert/{{ last . }}:{{ (first .).Values.image.tag | default (first .).Chart.AppVersion }}
+{{- with get ((first .).Values.image.digests | default dict) (last .) }}@{{ . }}{{ end }}
 {{- end }}
 
 {{- /* Settings derived from several values, as JSON. A value that is newer than the first release may be missing:
