@@ -35,6 +35,10 @@ const MIN_FILES_PER_THREAD: usize = 64;
 const DEBOUNCE_DELAY: Duration = Duration::from_millis(5);
 /// Upper bound on debouncing.
 const MAX_BATCH_DELAY: Duration = Duration::from_millis(50);
+/// Git deletes a renamed file first, and writes the new one among all others. So a deletion waits for a pause this long.
+const DELETION_DELAY: Duration = Duration::from_millis(250);
+/// Upper bound on that wait.
+const MAX_DELETION_DELAY: Duration = Duration::from_secs(10);
 /// Rescan interval while a path cannot be watched or read.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
@@ -79,17 +83,9 @@ impl Directory {
             source,
         };
         let (closed, open) = io::pipe().map_err(watch_error)?;
-        let watcher = DirectoryWatcher::new(root.clone()).map_err(watch_error)?;
+        let scanner =
+            DirectoryScanner::new(root.clone(), closed, snapshots).map_err(watch_error)?;
         let (sender, batches) = mpsc::channel(1);
-        let scanner = DirectoryScanner {
-            root,
-            closed,
-            watcher,
-            manifests: ManifestStore::new(snapshots),
-            errors: DirectoryErrors::default(),
-            unreadable: BTreeSet::new(),
-            links: LinkedFiles::default(),
-        };
         std::thread::Builder::new()
             .name("cluster-directory".to_owned())
             .spawn(move || scanner.run(&sender))
@@ -112,6 +108,8 @@ struct DirectoryScanner {
     /// unavailable disk or server) can clear without an inotify event.
     unreadable: BTreeSet<PathBuf>,
     links: LinkedFiles,
+    /// As of the last scan.
+    linked_root: Option<PathBuf>,
 }
 
 /// Directories that currently cannot be read or watched.
@@ -150,28 +148,69 @@ struct Listing {
 }
 
 impl DirectoryScanner {
-    fn run(mut self, batches: &mpsc::Sender<Batch>) {
+    fn new(
+        root: PathBuf,
+        closed: PipeReader,
+        snapshots: Option<SnapshotStore>,
+    ) -> io::Result<Self> {
+        Ok(Self {
+            linked_root: links::linked_root(&root),
+            watcher: DirectoryWatcher::new(root.clone())?,
+            root,
+            closed,
+            manifests: ManifestStore::new(snapshots),
+            errors: DirectoryErrors::default(),
+            unreadable: BTreeSet::new(),
+            links: LinkedFiles::default(),
+        })
+    }
+
+    /// Ends when the source is dropped.
+    fn run(mut self, batches: &mpsc::Sender<Batch>) -> Option<()> {
         let mut changes = Changes::everything();
         loop {
             self.scan(&changes);
-            if let Some(batch) = self.manifests.commit()
-                && batches.blocking_send(batch).is_err()
-            {
-                return;
+            self.confirm_deletions()?;
+            if !self.errors.unlisted.is_empty() {
+                self.manifests.mark_unlisted();
             }
-            match self.wait_for_changes() {
-                Some(next) => changes = next,
-                None => return,
+            if let Some(batch) = self.manifests.commit() {
+                batches.blocking_send(batch).ok()?;
+            }
+
+            let poll = self.errors.needs_polling()
+                || !self.unreadable.is_empty()
+                || !self.links.is_empty()
+                || self.linked_root.is_some();
+            changes = self.wait_for_changes(poll.then(|| Instant::now() + POLL_INTERVAL))?;
+            if changes.is_empty() {
+                changes = self.paths_to_retry();
             }
         }
     }
 
-    /// Waits for changes and debounces them. Returns None when the source is dropped.
-    fn wait_for_changes(&mut self) -> Option<Changes> {
+    /// Reads on until the deleted objects are back in other files, or the writer has finished.
+    fn confirm_deletions(&mut self) -> Option<()> {
+        let deadline = Instant::now() + MAX_DELETION_DELAY;
+        let mut quiet_at = Instant::now() + DELETION_DELAY;
+        while self.manifests.is_losing_configuration() {
+            let changes = self.wait_for_changes(Some(quiet_at))?;
+            // Decided before the scan, so that what is written during a long one is still read.
+            let now = Instant::now();
+            if changes.has_manifests() {
+                quiet_at = now + DELETION_DELAY;
+            }
+            self.scan(&changes);
+            if now >= quiet_at.min(deadline) {
+                break;
+            }
+        }
+        Some(())
+    }
+
+    /// Waits for changes and debounces them. They are empty after a timeout. Returns None when the source is dropped.
+    fn wait_for_changes(&mut self, mut until: Option<Instant>) -> Option<Changes> {
         let mut changes = Changes::default();
-        let poll =
-            self.errors.needs_polling() || !self.unreadable.is_empty() || !self.links.is_empty();
-        let mut until = poll.then(|| Instant::now() + POLL_INTERVAL);
         let mut deadline = None;
         loop {
             match self.watcher.wait(until, self.closed.as_fd(), &mut changes) {
@@ -181,9 +220,6 @@ impl DirectoryScanner {
                     let deadline =
                         *deadline.get_or_insert_with(|| Instant::now() + MAX_BATCH_DELAY);
                     until = Some(deadline.min(Instant::now() + DEBOUNCE_DELAY));
-                }
-                Ok(WakeReason::Timeout) if changes.is_empty() => {
-                    return Some(self.paths_to_retry());
                 }
                 Ok(WakeReason::Timeout) => return Some(changes),
                 Err(error) => {
@@ -209,6 +245,12 @@ impl DirectoryScanner {
 
     /// Rescans the paths that may have changed.
     fn scan(&mut self, changes: &Changes) {
+        let linked_root = links::linked_root(&self.root);
+        if linked_root != self.linked_root {
+            self.linked_root = linked_root;
+            self.scan_directory(Path::new(""));
+        }
+
         for directory in &changes.directories {
             self.scan_directory(directory);
         }
@@ -224,9 +266,6 @@ impl DirectoryScanner {
         }
         for link in self.links.poll(&self.root) {
             self.scan_file(&link);
-        }
-        if !self.errors.unlisted.is_empty() {
-            self.manifests.mark_unlisted();
         }
         self.manifests
             .set_directory_problems(self.errors.problems.values().cloned().collect());

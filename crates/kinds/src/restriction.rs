@@ -74,7 +74,7 @@ pub fn resembles(key: &str, known: &str) -> bool {
 }
 
 /// Whether two words differ by one edit, or two if they are long, apart from case and punctuation.
-fn is_near(word: &str, known: &str) -> bool {
+pub(crate) fn is_near(word: &str, known: &str) -> bool {
     let allowed_edits = if known.len() < 10 { 1 } else { 2 };
     // This runs for each label of each pod, and the edit distance is costly.
     if LetterSet::of(word).min_edits(LetterSet::of(known)) > allowed_edits {

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Manifest files that are symbolic links. inotify reports no change of their targets, so those are polled.
+//! Symbolic links to manifest files, and to the directory itself. inotify reports no change of their targets, so those are polled.
 
 use std::collections::BTreeMap;
 use std::fs;
@@ -83,4 +83,15 @@ impl LinkedFiles {
         }
         changed
     }
+}
+
+/// Where the directory's path leads, if there is a link in it.
+pub(super) fn linked_root(root: &Path) -> Option<PathBuf> {
+    // With a trailing slash, the last link would be followed.
+    let has_link = root
+        .components()
+        .as_path()
+        .ancestors()
+        .any(Path::is_symlink);
+    has_link.then(|| fs::canonicalize(root).ok())?
 }

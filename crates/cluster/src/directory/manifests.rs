@@ -15,20 +15,21 @@ mod file;
 #[cfg(test)]
 mod format_v2;
 mod snapshot;
+mod status;
 
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 use std::ops::Bound;
 use std::path::{Path, PathBuf};
 use std::sync::Arc;
 
-use crate::overlay::{self, STATUS_DIRECTORY, StatusFileKey, StatusFiles};
+use crate::overlay::{STATUS_DIRECTORY, StatusFileKey};
 use kinds::diagnostic::{self, Diagnostic, Severity};
-use kinds::{Batch, Events, Fingerprint, ObjectKey, PackedObject};
+use kinds::{Batch, Events, Fingerprint, Kind, ObjectKey, PackedObject};
 
 use file::{Definition, ManifestFile, duplicate_problem};
-use kinds::parse::decode_text;
 use snapshot::Precedence;
 pub(crate) use snapshot::SnapshotStore;
+use status::StatusStore;
 
 /// The bytes of a file, or the reason why it could not be read.
 pub(crate) type FileContents = Result<Vec<u8>, String>;
@@ -48,10 +49,7 @@ impl ValidFile {
 pub(crate) struct ManifestStore {
     files: BTreeMap<Arc<Path>, ManifestFile>,
     objects: HashMap<Arc<ObjectKey>, ObjectState>,
-    status_files: HashMap<ObjectKey, StatusFiles>,
-    status_problems: BTreeMap<PathBuf, Diagnostic>,
-    /// Problems from merging status files, by object.
-    merge_problems: BTreeMap<ObjectKey, Vec<Diagnostic>>,
+    statuses: StatusStore,
     /// Problems of the directory itself.
     directory_problems: Vec<Diagnostic>,
     /// Objects defined more than once.
@@ -104,7 +102,8 @@ impl ManifestStore {
     /// Adds or updates a manifest or status file, depending on `path`, which is relative to the directory.
     pub(crate) fn read(&mut self, path: &Path, contents: FileContents) {
         if path.starts_with(STATUS_DIRECTORY) {
-            self.read_status(path, contents);
+            self.statuses.read(path, contents);
+            self.mark_owner_dirty(path);
         } else {
             self.read_manifest(path, contents);
         }
@@ -124,10 +123,8 @@ impl ManifestStore {
     /// Handles the deletion of a file.
     pub(crate) fn remove(&mut self, path: &Path) {
         if path.starts_with(STATUS_DIRECTORY) {
-            self.status_problems.remove(path);
-            if let Ok(file_key) = StatusFileKey::from_path(path) {
-                self.remove_status(&file_key);
-            }
+            self.statuses.remove(path);
+            self.mark_owner_dirty(path);
         } else if let Some((path, file)) = self.files.remove_entry(path) {
             for (key, definition) in file.definitions() {
                 self.remove_definition(key, definition, &path);
@@ -146,26 +143,9 @@ impl ManifestStore {
             .take_while(|path| path.starts_with(directory))
             .collect();
         if directory.as_os_str().is_empty() || directory.starts_with(STATUS_DIRECTORY) {
-            let invalid = self.status_problems.keys();
-            paths.extend(invalid.filter(|path| path.starts_with(directory)).cloned());
-            // An object's status directory is created and deleted with the object, so avoid scanning all objects for
-            // it.
-            match StatusFileKey::from_path(&directory.join("any.json")) {
-                Ok(StatusFileKey { object, .. }) => paths.extend(self.status_paths(&object)),
-                Err(_) => {
-                    let objects = self.status_files.keys();
-                    let all = objects.flat_map(|key| self.status_paths(key));
-                    paths.extend(all.filter(|path| path.starts_with(directory)));
-                }
-            }
+            paths.extend(self.statuses.files_under(directory));
         }
         paths
-    }
-
-    fn status_paths(&self, object: &ObjectKey) -> impl Iterator<Item = PathBuf> {
-        let files = self.status_files.get(object).into_iter();
-        let managers = files.flat_map(StatusFiles::managers);
-        managers.map(|manager| overlay::file_path(object, manager))
     }
 
     /// Replaces the problems of the directory itself.
@@ -181,8 +161,14 @@ impl ManifestStore {
     /// Whether the file could not be read or parsed.
     pub(crate) fn has_problems(&self, path: &Path) -> bool {
         let file = self.files.get(path);
-        self.status_problems.contains_key(path)
-            || file.is_some_and(|file| !file.problems.is_empty())
+        self.statuses.is_invalid(path) || file.is_some_and(|file| !file.problems.is_empty())
+    }
+
+    /// Whether the next commit may delete configuration. Pods and their endpoints come and go all the time.
+    pub(crate) fn is_losing_configuration(&self) -> bool {
+        self.dropped.keys().any(|key| {
+            !matches!(key.kind, Kind::Pod | Kind::EndpointSlice) && !self.has_valid_definition(key)
+        })
     }
 
     fn read_manifest(&mut self, path: &Path, contents: FileContents) {
@@ -263,6 +249,17 @@ impl ManifestStore {
             let old = self.files.remove(&path).unwrap_or_default();
             self.unsaved.insert(Arc::clone(&path));
             self.replace(path, &old, new);
+        }
+    }
+
+    /// An invalid copy must not take over when the valid file is renamed.
+    fn rank_placeholders_last(&mut self) {
+        for key in self.duplicates.intersection(&self.dirty) {
+            if let Some(state) = self.objects.get_mut(key) {
+                state.sources.sort_by_key(|path| {
+                    Some(self.files.get(path)?.definition(key)?.is_placeholder)
+                });
+            }
         }
     }
 
@@ -349,49 +346,11 @@ impl ManifestStore {
         self.dirty.insert(Arc::clone(key));
     }
 
-    fn read_status(&mut self, path: &Path, contents: FileContents) {
-        let result = match StatusFileKey::from_path(path) {
-            Err(reason) => Err(Diagnostic::new(Severity::Info, path, reason)),
-            Ok(file_key) => contents
-                .and_then(decode_text)
-                .map_err(|reason| (None, None, reason))
-                .and_then(|text| overlay::parse(&text, file_key.object.kind))
-                .map(|patch| (file_key.clone(), patch))
-                .map_err(|(line, field, reason)| Diagnostic {
-                    line,
-                    object: Some(file_key.object),
-                    field,
-                    ..Diagnostic::new(Severity::Error, path, reason)
-                }),
-        };
-        match result {
-            Ok((StatusFileKey { object, manager }, patch)) => {
-                self.status_problems.remove(path);
-                self.mark_dirty(&object);
-                self.status_files
-                    .entry(object)
-                    .or_default()
-                    .insert(&manager, patch);
-            }
-            Err(problem) => {
-                self.status_problems.insert(path.to_owned(), problem);
-            }
-        }
-    }
-
-    fn remove_status(&mut self, StatusFileKey { object, manager }: &StatusFileKey) {
-        if let Some(managers) = self.status_files.get_mut(object) {
-            managers.remove(manager);
-            if managers.is_empty() {
-                self.status_files.remove(object);
-            }
-            self.mark_dirty(object);
-        }
-    }
-
-    /// Marks an object for the next commit, if it is defined or published.
-    fn mark_dirty(&mut self, object: &ObjectKey) {
-        if let Some((key, _)) = self.objects.get_key_value(object) {
+    /// Marks a status file's object for the next commit, if it is defined or published.
+    fn mark_owner_dirty(&mut self, status_file: &Path) {
+        if let Ok(StatusFileKey { object, .. }) = StatusFileKey::from_path(status_file)
+            && let Some((key, _)) = self.objects.get_key_value(&object)
+        {
             self.dirty.insert(Arc::clone(key));
         }
     }
@@ -402,13 +361,14 @@ impl ManifestStore {
         self.follow_moves();
         self.keep_moved_objects();
         self.restore_precedence();
+        self.rank_placeholders_last();
         self.drop_superseded();
         let mut events = Events::default();
         let mut applied = Events::default();
         for key in std::mem::take(&mut self.dirty) {
             match self.effective(&key) {
                 None => {
-                    self.merge_problems.remove(&*key);
+                    self.statuses.forget_merge(&key);
                     let state = self.objects.remove(&key);
                     if state.is_some_and(|state| state.published.is_some()) {
                         events.push_deleted(ObjectKey::clone(&key));
@@ -579,37 +539,7 @@ impl ManifestStore {
     fn effective(&mut self, key: &ObjectKey) -> Option<PackedObject> {
         let source = self.objects.get(key)?.sources.first()?;
         let base = &self.files.get(source)?.definition(key)?.object;
-        let Some(patches) = self.status_files.get(key) else {
-            self.merge_problems.remove(key);
-            return Some(base.clone());
-        };
-        let problem = |file: PathBuf, field, reason| Diagnostic {
-            object: Some(key.clone()),
-            field: Some(field),
-            ..Diagnostic::new(Severity::Error, file, reason)
-        };
-        let (effective, problems) = match overlay::merge(&base.unpack(), &patches.read()) {
-            Ok(merged) => {
-                let problems = merged.conflicts.into_iter().map(|conflict| {
-                    let file = overlay::file_path(key, &conflict.loser);
-                    let winner = conflict.winner;
-                    let reason = format!("is already written by {winner}, which takes precedence");
-                    problem(file, conflict.field, reason)
-                });
-                (PackedObject::new(&merged.object), problems.collect())
-            }
-            Err(error) => {
-                let file = overlay::object_directory(key);
-                let problem = problem(file, "status".to_owned(), error.to_string());
-                (base.clone(), vec![problem])
-            }
-        };
-        if problems.is_empty() {
-            self.merge_problems.remove(key);
-        } else {
-            self.merge_problems.insert(key.clone(), problems);
-        }
-        Some(effective)
+        Some(self.statuses.merge(key, base))
     }
 
     fn problems(&self) -> Vec<Diagnostic> {
@@ -618,8 +548,7 @@ impl ManifestStore {
         for key in &self.duplicates {
             problems.extend(self.duplicate_problems(key));
         }
-        problems.extend(self.merge_problems.values().flatten().cloned());
-        problems.extend(self.status_problems.values().cloned());
+        problems.extend(self.statuses.problems().cloned());
         problems.extend(self.files.values().flat_map(|file| &file.problems).cloned());
         diagnostic::sort_and_truncate(problems)
     }

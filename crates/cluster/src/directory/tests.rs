@@ -1,9 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The directory source and the one-shot loader accept the same files.
+//! The files that the directory source accepts, and the steps of its scanner.
 
 use std::fs;
 
 use kinds::{Document, Documents};
+
+use super::{Changes, DirectoryScanner};
 
 const A: &str = "apiVersion: v1\nkind: Namespace\nmetadata:\n  name: a\n";
 const B: &str = r#"{"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": "b"}}"#;
@@ -105,4 +107,26 @@ async fn files_that_are_parsed_in_parallel_keep_their_order_errors_and_snapshots
 
     write(7, "{");
     assert_eq!(start().await, (FILES, format!("007.yaml {FILES}.yaml")));
+}
+
+#[test]
+fn an_object_whose_file_is_written_after_its_old_one_was_deleted_stays() {
+    let directory = tempfile::tempdir().unwrap();
+    let path = |name| directory.path().join(name);
+    let (closed, _open) = std::io::pipe().unwrap();
+    let mut scanner = DirectoryScanner::new(directory.path().to_owned(), closed, None).unwrap();
+    fs::write(path("old.yaml"), format!("{A}---\n{B}")).unwrap();
+    scanner.scan(&Changes::everything());
+    scanner.manifests.commit().unwrap();
+
+    fs::remove_file(path("old.yaml")).unwrap();
+    scanner.scan(&Changes::everything());
+    fs::write(path("new.yaml"), A).unwrap();
+    scanner.confirm_deletions().unwrap();
+
+    let events = Vec::from_iter(scanner.manifests.commit().unwrap().events);
+    assert!(
+        matches!(&events[..], [kinds::Event::Deleted(key)] if key.name == "b"),
+        "{events:?}"
+    );
 }

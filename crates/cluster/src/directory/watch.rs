@@ -16,6 +16,7 @@ use std::time::{Duration, Instant};
 use inotify::{EventMask, Inotify, WatchDescriptor, WatchMask, Watches};
 use nix::poll::{PollFd, PollFlags, PollTimeout, poll};
 
+use super::VOLUME_DATA;
 use crate::overlay::STATUS_DIRECTORY;
 use kinds::parse::{self, Format};
 
@@ -35,6 +36,13 @@ impl Changes {
             directories: BTreeSet::from([PathBuf::new()]),
             ..Self::default()
         }
+    }
+
+    pub(crate) fn has_manifests(&self) -> bool {
+        self.files
+            .iter()
+            .chain(&self.directories)
+            .any(|path| !path.starts_with(STATUS_DIRECTORY))
     }
 
     pub(crate) fn is_empty(&self) -> bool {
@@ -65,11 +73,6 @@ pub(crate) fn classify(path: &Path, is_directory: bool) -> EntryKind {
         Some(Format::Yaml) if !path.starts_with(STATUS_DIRECTORY) => EntryKind::File,
         _ => EntryKind::Ignored,
     }
-}
-
-/// Kubernetes mounts a volume's files as links through `..data`, and swaps that link when they change.
-fn is_volume_swap(name: &OsStr) -> bool {
-    name.as_encoded_bytes().starts_with(b"..")
 }
 
 #[derive(Debug)]
@@ -211,7 +214,7 @@ fn record_event(
         }
         return;
     };
-    if is_volume_swap(name) {
+    if name == VOLUME_DATA {
         if event
             .mask
             .intersects(EventMask::MOVED_TO | EventMask::CREATE)

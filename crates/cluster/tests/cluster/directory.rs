@@ -612,3 +612,16 @@ async fn an_unreadable_file_is_retried_without_an_inotify_event() {
     cluster.wait_for_state(&["a=1", "b=1"]).await;
     assert!(cluster.batch.problems.is_empty());
 }
+
+#[tokio::test]
+async fn a_swap_of_the_link_to_the_directory_is_detected() {
+    let mut cluster =
+        Cluster::with(&[(".1/a.yaml", &pod("a", "1")), (".2/a.yaml", &pod("a", "2"))]).await;
+    symlink(".1", cluster.path("current")).unwrap();
+    cluster.source = Directory::open(cluster.path("current/")).unwrap();
+    cluster.wait_for_state(&["a=1"]).await;
+
+    symlink(".2", cluster.path("next")).unwrap();
+    fs::rename(cluster.path("next"), cluster.path("current")).unwrap();
+    cluster.wait_for_state(&["a=2"]).await;
+}

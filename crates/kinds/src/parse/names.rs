@@ -4,7 +4,8 @@
 use std::borrow::Cow;
 
 use crate::object::{Kind, ObjectKey, Scope};
-use crate::tree::{DecodeError, Node};
+use crate::restriction::is_near;
+use crate::tree::{DecodeError, Node, Value};
 
 /// The object's key, with the namespace filled in.
 pub(super) fn key_of(node: &Node<'_>, kind: Kind) -> Result<ObjectKey, DecodeError> {
@@ -35,7 +36,10 @@ pub(super) fn key_of(node: &Node<'_>, kind: Kind) -> Result<ObjectKey, DecodeErr
             let reason = format!("a {kind} is cluster-scoped");
             return Err(invalid(node, "namespace", &reason));
         }
-        (Scope::Namespace, None | Some((_, ""))) => Some("default"),
+        (Scope::Namespace, None | Some((_, ""))) => {
+            let intended = [metadata, node].into_iter().find_map(mistaken_namespace);
+            Some(intended.unwrap_or("default"))
+        }
         (Scope::Namespace, Some((node, namespace))) => {
             check_label(namespace)
                 .map_err(|reason| invalid(node, "namespace", &format!("{namespace:?} {reason}")))?;
@@ -47,6 +51,15 @@ pub(super) fn key_of(node: &Node<'_>, kind: Kind) -> Result<ObjectKey, DecodeErr
         namespace: namespace.map(str::to_owned),
         name: name.to_owned(),
     })
+}
+
+/// The value of a misspelt or unindented `namespace`. In `default`, a policy would leave its pods unprotected.
+fn mistaken_namespace<'n>(node: &'n Node<'_>) -> Option<&'n str> {
+    let Value::Mapping(entries) = &node.value else {
+        return None;
+    };
+    let (_, value) = entries.iter().find(|(key, _)| is_near(key, "namespace"))?;
+    value.text().filter(|name| check_label(name).is_ok())
 }
 
 /// Validates an RFC 1123 label.

@@ -273,8 +273,11 @@ impl ManifestFile {
 
     /// Whether a part of the text that is not applied seems to define the object.
     fn names(&self, key: &ObjectKey) -> bool {
+        let may_be_its_kind = || {
+            self.mentions(key.kind.name()) || !Kind::listed().any(|kind| self.mentions(kind.name()))
+        };
         self.waiting.iter().any(|waiting| **waiting == *key)
-            || self.mentions(key.kind.name()) && self.mentions(&key.name)
+            || self.mentions(&key.name) && may_be_its_kind()
     }
 
     fn mentions(&self, word: &str) -> bool {
@@ -545,7 +548,7 @@ fn mentions(text: &str) -> impl Iterator<Item = u64> {
         .filter(|word| !word.is_empty());
     let pairs = words.clone().zip(words.skip(1));
     pairs
-        .filter(|(key, _)| matches!(*key, "kind" | "name"))
+        .filter(|(key, _)| key.eq_ignore_ascii_case("kind") || key.eq_ignore_ascii_case("name"))
         .map(|(_, value)| xxh64(value.as_bytes(), 0))
 }
 

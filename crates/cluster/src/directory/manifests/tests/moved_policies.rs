@@ -100,6 +100,8 @@ fn it_keeps_its_valid_version_if_it_was_copied_with_a_mistake_earlier() {
         without_separator,
         unreadable_policy(),
         DENY.replace("[{}]", "5"),
+        DENY.replace("kind", "Kind"),
+        DENY.replace("Policy", "Polcy"),
     ] {
         let mut fixture = Fixture::new();
         fixture.read("a.yaml", DENY).batch();
@@ -167,4 +169,31 @@ fn a_mistake_in_another_kind_does_not_keep_it() {
         .remove("a.yaml")
         .read("b.yaml", &format!("{} [", pod("b", "1")));
     assert_eq!(events(fixture.batch()), ["-deny"]);
+}
+
+#[test]
+fn a_mistaken_namespace_key_in_valid_yaml_does_not_move_it_to_default() {
+    let policy = DENY.replace("{name: deny}", "\n  name: deny\n  namespace: shop");
+    for key in ["namespace", "  namepsace", "  Namespace"] {
+        let mut fixture = Fixture::new();
+        fixture.read("a.yaml", &policy).batch();
+        let batch = fixture
+            .read("a.yaml", &policy.replace("  namespace", key))
+            .batch();
+        // The object changes, because it records the unknown key.
+        assert_eq!(events(batch), ["+deny="], "{key}");
+    }
+}
+
+#[test]
+fn an_invalid_copy_does_not_take_over_when_its_file_is_renamed() {
+    let mut fixture = Fixture::new();
+    fixture
+        .read("a.yaml", DENY)
+        .read("b.yaml", &DENY.replace("[{}]", "5"))
+        .batch();
+    assert_eq!(
+        events(fixture.remove("a.yaml").read("z.yaml", DENY).batch()),
+        [""; 0]
+    );
 }
