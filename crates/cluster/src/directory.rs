@@ -21,7 +21,7 @@ use crate::overlay::STATUS_DIRECTORY;
 use crate::source::{OpenError, Origin, Source};
 use kinds::parse::{MAX_DIRECTORY_DEPTH, MAX_FILE_BYTES};
 use kinds::{Batch, Diagnostic, Severity};
-use links::LinkedFiles;
+use links::{LinkedFiles, RootTarget};
 use manifests::{FileContents, ManifestStore, SnapshotStore, ValidFile};
 use watch::{Changes, DirectoryWatcher, EntryKind, WakeReason, classify, sleep_unless_closed};
 
@@ -109,7 +109,7 @@ struct DirectoryScanner {
     unreadable: BTreeSet<PathBuf>,
     links: LinkedFiles,
     /// As of the last scan.
-    linked_root: Option<PathBuf>,
+    root_target: RootTarget,
 }
 
 /// Directories that currently cannot be read or watched.
@@ -129,6 +129,10 @@ impl DirectoryErrors {
     fn clear_under(&mut self, directory: &Path) {
         self.problems.retain(|path, _| !path.starts_with(directory));
         self.unlisted.retain(|path| !path.starts_with(directory));
+    }
+
+    fn is_root_unlisted(&self) -> bool {
+        self.unlisted.contains(Path::new(""))
     }
 
     /// Whether inotify events alone could miss a change.
@@ -154,7 +158,7 @@ impl DirectoryScanner {
         snapshots: Option<SnapshotStore>,
     ) -> io::Result<Self> {
         Ok(Self {
-            linked_root: links::linked_root(&root),
+            root_target: RootTarget::of(&root),
             watcher: DirectoryWatcher::new(root.clone())?,
             root,
             closed,
@@ -181,7 +185,7 @@ impl DirectoryScanner {
             let poll = self.errors.needs_polling()
                 || !self.unreadable.is_empty()
                 || !self.links.is_empty()
-                || self.linked_root.is_some();
+                || self.root_target.is_linked;
             changes = self.wait_for_changes(poll.then(|| Instant::now() + POLL_INTERVAL))?;
             if changes.is_empty() {
                 changes = self.paths_to_retry();
@@ -191,17 +195,29 @@ impl DirectoryScanner {
 
     /// Reads on until the deleted objects are back in other files, or the writer has finished.
     fn confirm_deletions(&mut self) -> Option<()> {
-        let deadline = Instant::now() + MAX_DELETION_DELAY;
+        let mut has_warned = false;
+        let mut deadline = Instant::now() + MAX_DELETION_DELAY;
         let mut quiet_at = Instant::now() + DELETION_DELAY;
         while self.manifests.is_losing_configuration() {
-            let changes = self.wait_for_changes(Some(quiet_at))?;
+            let mut changes = self.wait_for_changes(Some(quiet_at))?;
+            if self.errors.is_root_unlisted() || RootTarget::of(&self.root) != self.root_target {
+                changes = Changes::everything();
+            }
             // Decided before the scan, so that what is written during a long one is still read.
             let now = Instant::now();
             if changes.has_manifests() {
                 quiet_at = now + DELETION_DELAY;
             }
             self.scan(&changes);
-            if now >= quiet_at.min(deadline) {
+
+            // `rm -r` deletes the files before their directory.
+            if self.errors.is_root_unlisted() {
+                if !std::mem::replace(&mut has_warned, true) {
+                    tracing::warn!(directory = %self.root.display(), "keeping all objects until the directory can be read again");
+                }
+                deadline = now + MAX_DELETION_DELAY;
+                quiet_at = now + DELETION_DELAY;
+            } else if now >= quiet_at.min(deadline) {
                 break;
             }
         }
@@ -245,9 +261,9 @@ impl DirectoryScanner {
 
     /// Rescans the paths that may have changed.
     fn scan(&mut self, changes: &Changes) {
-        let linked_root = links::linked_root(&self.root);
-        if linked_root != self.linked_root {
-            self.linked_root = linked_root;
+        let root_target = RootTarget::of(&self.root);
+        if root_target != self.root_target {
+            self.root_target = root_target;
             self.scan_directory(Path::new(""));
         }
 

@@ -200,7 +200,7 @@ impl StatusWriter {
         if fs::read(&path).is_ok_and(|existing| existing == text) {
             return Ok(WriteOutcome::Unchanged);
         }
-        write_atomically(&path, &text).map_err(|source| StatusError::Io {
+        write_atomically(root, &path, &text).map_err(|source| StatusError::Io {
             object: object.clone(),
             path,
             source,
@@ -369,7 +369,7 @@ fn with_object_context(
 }
 
 /// Replaces a file atomically: writes a hidden temporary file, then renames it.
-fn write_atomically(path: &Path, text: &[u8]) -> io::Result<()> {
+fn write_atomically(root: &Path, path: &Path, text: &[u8]) -> io::Result<()> {
     static SERIAL: AtomicU64 = AtomicU64::new(0);
     let directory = path.parent().unwrap_or(Path::new("."));
     let name = path.file_name().unwrap_or_default().to_string_lossy();
@@ -381,6 +381,8 @@ fn write_atomically(path: &Path, text: &[u8]) -> io::Result<()> {
         |error: &io::Error| matches!(error.kind(), ErrorKind::NotFound | ErrorKind::AlreadyExists);
     let mut attempt = 1;
     loop {
+        // The user may be replacing the manifest directory, and `cp -r` would copy into one that exists.
+        fs::metadata(root)?;
         match fs::create_dir_all(directory).and_then(|()| fs::write(&temporary, text)) {
             Err(error) if vanished(&error) && attempt < MAX_ATTEMPTS => attempt += 1,
             written => {

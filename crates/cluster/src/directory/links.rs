@@ -85,13 +85,24 @@ impl LinkedFiles {
     }
 }
 
-/// Where the directory's path leads, if there is a link in it.
-pub(super) fn linked_root(root: &Path) -> Option<PathBuf> {
-    // With a trailing slash, the last link would be followed.
-    let has_link = root
-        .components()
-        .as_path()
-        .ancestors()
-        .any(Path::is_symlink);
-    has_link.then(|| fs::canonicalize(root).ok())?
+/// What the directory's path leads to. inotify reports neither a swapped link, nor the removal of a directory that is in use.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) struct RootTarget {
+    /// `None` while it is missing.
+    inode: Option<u64>,
+    pub(super) is_linked: bool,
+}
+
+impl RootTarget {
+    pub(super) fn of(root: &Path) -> Self {
+        Self {
+            inode: fs::metadata(root).ok().map(|metadata| metadata.ino()),
+            // With a trailing slash, the last link would be followed.
+            is_linked: root
+                .components()
+                .as_path()
+                .ancestors()
+                .any(Path::is_symlink),
+        }
+    }
 }

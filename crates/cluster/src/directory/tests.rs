@@ -109,8 +109,8 @@ async fn files_that_are_parsed_in_parallel_keep_their_order_errors_and_snapshots
     assert_eq!(start().await, (FILES, format!("007.yaml {FILES}.yaml")));
 }
 
-#[test]
-fn an_object_whose_file_is_written_after_its_old_one_was_deleted_stays() {
+/// Deletes a file with two objects, and later writes one of them to another file. Only the other may be deleted.
+fn assert_survives_a_rewrite(in_between: impl FnOnce(&mut DirectoryScanner)) {
     let directory = tempfile::tempdir().unwrap();
     let path = |name| directory.path().join(name);
     let (closed, _open) = std::io::pipe().unwrap();
@@ -121,6 +121,7 @@ fn an_object_whose_file_is_written_after_its_old_one_was_deleted_stays() {
 
     fs::remove_file(path("old.yaml")).unwrap();
     scanner.scan(&Changes::everything());
+    in_between(&mut scanner);
     fs::write(path("new.yaml"), A).unwrap();
     scanner.confirm_deletions().unwrap();
 
@@ -129,4 +130,18 @@ fn an_object_whose_file_is_written_after_its_old_one_was_deleted_stays() {
         matches!(&events[..], [kinds::Event::Deleted(key)] if key.name == "b"),
         "{events:?}"
     );
+}
+
+#[test]
+fn an_object_stays_if_its_new_file_is_written_after_the_old_one_was_deleted() {
+    assert_survives_a_rewrite(|_| {});
+}
+
+#[test]
+fn an_object_stays_while_the_whole_directory_is_replaced() {
+    assert_survives_a_rewrite(|scanner| {
+        fs::remove_dir(&scanner.root).unwrap();
+        scanner.scan(&Changes::everything());
+        fs::create_dir(&scanner.root).unwrap();
+    });
 }

@@ -625,3 +625,16 @@ async fn a_swap_of_the_link_to_the_directory_is_detected() {
     fs::rename(cluster.path("next"), cluster.path("current")).unwrap();
     cluster.wait_for_state(&["a=2"]).await;
 }
+
+#[test]
+fn a_writer_does_not_recreate_the_manifest_directory() {
+    let directory = TempDir::new().unwrap();
+    let writer = StatusWriter::new(directory.path(), "kubelet").unwrap();
+    fs::remove_dir(directory.path()).unwrap();
+
+    let key = ObjectKey::namespaced(Kind::Pod, "default", "a");
+    writer
+        .write(&key, "u", &StatusPatch::default())
+        .unwrap_err();
+    assert!(!directory.path().exists());
+}
