@@ -398,7 +398,7 @@ proptest! {
         let _batch = fixture.manifests.commit();
         let is_not_error = |problem: &Diagnostic| problem.severity != Severity::Error;
         if !fixture.manifests.problems().iter().all(is_not_error) {
-            let key = ObjectKey::namespaced(crate::Kind::Pod, "default", "a");
+            let key = ObjectKey::namespaced(Kind::Pod, "default", "a");
             prop_assert!(fixture.manifests.objects[&key].published.is_some());
         }
         fixture.manifests.read(Path::new(".status/Pod/default/a/kubelet.json"), Ok(bytes));
