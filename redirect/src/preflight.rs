@@ -35,6 +35,9 @@ pub struct Arguments {
     /// The node's CNI configuration directory, relative to the host root
     #[arg(long, default_value = "/etc/cni/net.d")]
     cni_net_dir: PathBuf,
+    /// The node's CNI binary directory, relative to the host root; if set, the primary plugin must be in it
+    #[arg(long)]
+    cni_bin_dir: Option<PathBuf>,
     /// Path to a kubeconfig file, used to read the CNI's settings from the cluster
     #[arg(long)]
     kubeconfig: Option<PathBuf>,
@@ -126,6 +129,18 @@ pub fn run(arguments: &Arguments) -> (String, bool) {
         mode,
         &arguments.owned_cni_config_filename,
     ));
+    if let Some(directory) = &arguments.cni_bin_dir
+        && mode != InstallMode::Standalone
+    {
+        // A plugin may be a link that resolves only on the host.
+        let directory = root.join(directory.strip_prefix("/").unwrap_or(directory));
+        let has_binary = |plugin: &str| directory.join(plugin).symlink_metadata().is_ok();
+        findings.extend(checks::binaries(
+            &files,
+            &arguments.owned_cni_config_filename,
+            has_binary,
+        ));
+    }
     findings.extend(gather::sysctls(
         root,
         arguments.host_netns.as_deref(),

@@ -20,12 +20,32 @@ pub(crate) struct ConntrackUsage {
     pub limit: u64,
 }
 
-pub(crate) fn has_own_pod_network(files: &CniFiles, owned_file: &str) -> bool {
+fn primary_plugins(files: &CniFiles, owned_file: &str) -> Vec<String> {
     let mut configs = files.clone().unwrap_or_default();
     configs.retain(|name, _| conflist::is_configuration(name));
     conflist::primary_plugins(&configs, owned_file)
+}
+
+pub(crate) fn has_own_pod_network(files: &CniFiles, owned_file: &str) -> bool {
+    primary_plugins(files, owned_file)
         .iter()
         .any(|plugin| plugin == "ipam-cni")
+}
+
+/// A directory without the primary plugin is not the runtime's. With our plugin only there, no pod would start.
+pub(crate) fn binaries(
+    files: &CniFiles,
+    owned_file: &str,
+    has_binary: impl Fn(&str) -> bool,
+) -> Option<Finding> {
+    let plugins = primary_plugins(files, owned_file);
+    let missing = plugins.first().filter(|plugin| !has_binary(plugin))?;
+    Some(Finding::problem(
+        admin_api::preflight::CNI_CONFIGURATION,
+        Level::Failure,
+        format!("the CNI binary directory does not have the primary plugin {missing}"),
+        "the chart's platform or cni.binDir",
+    ))
 }
 
 /// Checks that there is a primary CNI configuration that the plugin can be chained to.

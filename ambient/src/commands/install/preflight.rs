@@ -197,6 +197,7 @@ fn pod(plan: &Plan) -> Value {
     let mut arguments = vec![
         "preflight",
         "--host-root=/host",
+        "--cni-bin-dir=/opt/cni/bin",
         "--output=json",
         "--keep-running",
     ];
