@@ -15,6 +15,7 @@ mod commands;
 mod gateway_config;
 mod json;
 mod kubernetes;
+mod mesh_config;
 mod names;
 mod output;
 mod spelling;

@@ -21,6 +21,7 @@ use crate::client::kubectl::{Cluster, NAMESPACES, name};
 use crate::client::port::Port;
 use crate::client::ztunnels::Ztunnels;
 use crate::kubernetes::{Object, Pod};
+use crate::mesh_config::MeshConfig;
 use crate::output::{CommandResult, Output, note};
 
 const DEFAULT_MAX_NODES: u16 = 3;
@@ -124,7 +125,16 @@ fn findings(arguments: &Arguments) -> Result<Vec<Finding>, Error> {
         agents: &agents,
         revision: ztunnels.revision(),
     };
-    cluster.apply::<Value>(&plan.namespace())?;
+    // A user who may not read it can still test a mesh without discovery selectors.
+    let config = MeshConfig::read(cluster, &ztunnels.system_namespace, plan.revision)
+        .inspect_err(|error| note(error));
+    let Some(manifest) = plan.namespace(&config.unwrap_or_default()) else {
+        let message = format!(
+            "not tested: no discovery selector can match {namespace}; give `ambient connectivity test` a --namespace that one does"
+        );
+        return Ok(vec![Finding::new("namespace", Level::Warning, message)]);
+    };
+    cluster.apply::<Value>(&manifest)?;
     note(format_args!(
         "testing in the namespace {namespace}; if you interrupt the test, delete it"
     ));

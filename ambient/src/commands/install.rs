@@ -20,7 +20,7 @@ mod values;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use chart::{NAMESPACE, VERSION};
+use chart::{NAMESPACE, VERSION, Values};
 use clap::{Args, ValueEnum};
 
 use self::plan::Plan;
@@ -83,7 +83,7 @@ enum DryRun {
 }
 
 pub(crate) fn install(arguments: &Arguments) -> CommandResult {
-    let values = arguments.values.read()?;
+    let values = arguments.values.read(&Values::default())?;
     if arguments.dry_run == Some(DryRun::Client) {
         return Ok((Plan::offline(values)?.yaml(), ExitCode::SUCCESS));
     }
@@ -125,13 +125,12 @@ pub(crate) fn upgrade(
             "an upgrade reads its values from the cluster; use --dry-run",
         ));
     }
-    let given = common.values.read()?;
     let cluster = &common.cluster;
     let record = Record::read(cluster)?.ok_or_else(|| record::missing(cluster))?;
     let values = if *reset_values {
-        given
+        common.values.read(&Values::default())?
     } else {
-        values::reuse(&given, &record)?
+        values::reuse(&common.values.read(&record.values)?, &record)?
     };
 
     let plan = Plan::new(

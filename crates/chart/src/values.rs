@@ -50,9 +50,22 @@ impl Values {
     /// # Errors
     /// The syntax is wrong.
     pub fn set(&mut self, assignments: &str, typing: Typing) -> Result<(), Error> {
+        self.set_over(assignments, typing, &Self::default())
+    }
+
+    /// Like [`Self::set`], but an index changes a copy of the list in `earlier`, unless these values have that list.
+    ///
+    /// # Errors
+    /// The syntax is wrong.
+    pub fn set_over(
+        &mut self,
+        assignments: &str,
+        typing: Typing,
+        earlier: &Self,
+    ) -> Result<(), Error> {
         let mut rest = assignments.chars();
         while !rest.as_str().is_empty() {
-            let slot = read_key(&mut self.0, &mut rest)?;
+            let slot = read_key(&mut self.0, &earlier.0, &mut rest)?;
             *slot = read_value(&mut rest, typing)?;
         }
         Ok(())
@@ -61,6 +74,11 @@ impl Values {
     /// The value at a JSON pointer, unless it is missing or `null`.
     pub fn get(&self, pointer: &str) -> Option<&Value> {
         self.0.pointer(pointer).filter(|value| !value.is_null())
+    }
+
+    /// The key of a list entry that is `null`, as an index beyond the end leaves one.
+    pub fn first_gap(&self) -> Option<String> {
+        first_gap(&self.0).map(|key| key.trim_start_matches('.').to_owned())
     }
 
     /// These values on top of those of an earlier run. A `null` forgets the earlier value, so that the default applies.
@@ -74,6 +92,23 @@ impl Values {
         let mut defaults = Self::default();
         defaults.add_yaml(DEFAULTS)?;
         Ok(self.over(defaults).0)
+    }
+}
+
+fn first_gap(value: &Value) -> Option<String> {
+    match value {
+        Value::Object(fields) => fields
+            .iter()
+            .find_map(|(key, value)| Some(format!(".{key}{}", first_gap(value)?))),
+        Value::Array(items) => items.iter().enumerate().find_map(|(index, item)| {
+            let below = if item.is_null() {
+                String::new()
+            } else {
+                first_gap(item)?
+            };
+            Some(format!("[{index}]{below}"))
+        }),
+        _ => None,
     }
 }
 
@@ -103,7 +138,11 @@ fn overlay(old: &mut Value, new: &Value) {
 }
 
 /// Reads up to and including `=`, and creates the maps and lists on the way.
-fn read_key<'v>(mut slot: &'v mut Value, rest: &mut Chars<'_>) -> Result<&'v mut Value, Error> {
+fn read_key<'v>(
+    mut slot: &'v mut Value,
+    mut earlier: &Value,
+    rest: &mut Chars<'_>,
+) -> Result<&'v mut Value, Error> {
     let mut separator = Some('.');
     for _ in 0..MAX_DEPTH {
         match separator {
@@ -114,6 +153,7 @@ fn read_key<'v>(mut slot: &'v mut Value, rest: &mut Chars<'_>) -> Result<&'v mut
                 if !slot.is_object() {
                     *slot = json!({});
                 }
+                earlier = &earlier[&key];
                 slot = &mut slot[key];
             }
             Some('[') => {
@@ -125,7 +165,12 @@ fn read_key<'v>(mut slot: &'v mut Value, rest: &mut Chars<'_>) -> Result<&'v mut
                 let index = index.ok_or_else(|| {
                     Error::Syntax(format!("an index must be from 0 to {MAX_LIST_INDEX}"))
                 })?;
-                let mut items = slot.as_array().cloned().unwrap_or_default();
+                let mut items = slot
+                    .as_array()
+                    .or(earlier.as_array())
+                    .cloned()
+                    .unwrap_or_default();
+                earlier = &Value::Null;
                 items.resize(items.len().max(index + 1), Value::Null);
                 *slot = items.into();
                 slot = &mut slot[index];

@@ -299,6 +299,11 @@ spec:
         {{- if not (hasKey (.Values.istiod.podAnnotations | default dict) "prometheus.io/port") }}
         prometheus.io/port: "15014"
         {{- end }}
+        {{- $atStart := pick (.Values.meshConfig | default dict) "trustDomain" "rootNamespace" }}
+        {{- if (.Values.meshConfig).discoverySelectors }}{{ $atStart = set $atStart "discoverySelectors" true }}{{ end }}
+        {{- with $atStart }}
+        culvert.io/startup-settings: {{ toJson . | toJson }}
+        {{- end }}
         {{- range $key, $value := .Values.istiod.podAnnotations }}
         {{ toJson $key }}: {{ toJson $value }}
         {{- end }}

@@ -170,7 +170,11 @@ async fn an_upgrade_that_disrupts_running_pods_needs_force() -> Result<()> {
     let cluster = Cluster::pooled().await?;
     let terminal = Terminal(&cluster);
     terminal.apply("install --set crds=false", 0, "is applied")?;
-    terminal.apply("upgrade --dry-run --set clusterId=west", 0, "west")?;
+    terminal.apply(
+        "upgrade --dry-run --set meshConfig.rootNamespace=a",
+        0,
+        "culvert.io/startup-settings",
+    )?;
 
     let node = |name| {
         json!({
@@ -186,6 +190,17 @@ async fn an_upgrade_that_disrupts_running_pods_needs_force() -> Result<()> {
     }
 
     for (change, status, expected) in [
+        ("meshConfig.discoverySelectors=all", 2, "meshConfig"),
+        (
+            "meshConfig.acessLogFile=a --dry-run",
+            0,
+            "warning: meshConfig.acessLogFile",
+        ),
+        (
+            "meshConfig.discoverySelectors[0].matchLabels.a=b",
+            2,
+            "exclude the namespace shop",
+        ),
         (
             "clusterId=west",
             2,

@@ -8,7 +8,7 @@ use serde_json::{Value, json};
 
 use crate::client::ztunnels::Pod;
 use crate::commands::waypoint::gateway::{self, DATAPLANE_MODE, USE_WAYPOINT};
-use crate::json::extended;
+use crate::mesh_config::MeshConfig;
 
 /// The service account, label and Service of the pods that may call each other.
 const MEMBER: &str = "member";
@@ -52,15 +52,23 @@ impl Expected {
 }
 
 impl Plan<'_> {
-    pub(super) fn namespace(&self) -> Value {
-        let labels = extended(
-            json!({DATAPLANE_MODE: "ambient"}),
-            json!(
-                self.revision
-                    .map(|revision| json!({"istio.io/rev": revision}))
-            ),
-        );
-        json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": self.namespace, "labels": labels}})
+    /// `None` if no labels would make the control plane read it.
+    pub(super) fn namespace(&self, config: &MeshConfig) -> Option<Value> {
+        let labels = [
+            (DATAPLANE_MODE, "ambient"),
+            ("kubernetes.io/metadata.name", self.namespace),
+        ];
+        let labels = labels
+            .into_iter()
+            .chain(self.revision.map(|revision| ("istio.io/rev", revision)));
+        let labels = config.discoverable(
+            &labels
+                .map(|(key, value)| (key.to_owned(), value.to_owned()))
+                .collect(),
+        )?;
+        Some(
+            json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": self.namespace, "labels": labels}}),
+        )
     }
 
     pub(super) fn objects(&self) -> Vec<Value> {

@@ -3,6 +3,8 @@
 //!
 //! The connectivity test cannot: it runs after the change, with new pods, on the nodes that still have the mesh.
 
+use std::collections::BTreeSet;
+
 use chart::{NAMESPACE, Values};
 use kinds::placement::{Node, Placement};
 use serde::Deserialize;
@@ -12,9 +14,10 @@ use super::plan::Plan;
 use super::record::{Part, Record};
 use super::users;
 use crate::client::admin::Error;
-use crate::client::kubectl::Cluster;
+use crate::client::kubectl::{Cluster, NAMESPACES};
 use crate::json::{parse_leniently, text};
 use crate::kubernetes::{Object, Pod};
+use crate::mesh_config::MeshConfig;
 use crate::output::note;
 
 const NODES: &str = "/api/v1/nodes";
@@ -158,15 +161,22 @@ fn node_components(plan: &Plan) -> impl Iterator<Item = NodeComponent> {
 }
 
 pub(super) fn refuse(cluster: &Cluster, earlier: &Record, plan: &Plan) -> Result<(), Error> {
-    let mut harms = Vec::from_iter(
-        SETTINGS
-            .iter()
-            .filter_map(|setting| setting.harm(&earlier.values, &plan.record.values)),
-    );
+    let mut harms = changed_settings(&earlier.values, &plan.record.values);
     if !harms.is_empty() && users::of_mesh(cluster, earlier)?.is_empty() {
         harms.clear();
     }
     harms.extend(abandoned_pods(cluster, plan)?);
+    harms.extend(hidden_namespaces(
+        cluster,
+        &mesh_config(&earlier.values),
+        &mesh_config(&plan.record.values),
+    )?);
+    if plan.record.has("DaemonSet", "ipam-agent")
+        && !earlier.has("DaemonSet", "ipam-agent")
+        && users::pods(cluster)?.iter().any(users::has_pod_address)
+    {
+        harms.push("ipam would replace the pod network; ipam.mode=none manages only the addresses of Services".to_owned());
+    }
     if harms.is_empty() {
         return Ok(());
     }
@@ -178,6 +188,69 @@ pub(super) fn refuse(cluster: &Cluster, earlier: &Record, plan: &Plan) -> Result
             harms.join("\n  ")
         ),
     ))
+}
+
+fn mesh_config(values: &Values) -> MeshConfig {
+    values
+        .get("/meshConfig")
+        .map(parse_leniently)
+        .unwrap_or_default()
+}
+
+fn changed_settings(old: &Values, new: &Values) -> Vec<String> {
+    let mut harms = Vec::from_iter(SETTINGS.iter().filter_map(|setting| setting.harm(old, new)));
+    if old.get("/meshConfig").is_some() && new.get("/meshConfig").is_none() {
+        harms.push("meshConfig loses all its settings".to_owned());
+    }
+
+    // A values file replaces a whole list, so an entry is easily lost.
+    let [old, new] = [old, new].map(|values| {
+        let config = mesh_config(values);
+        let providers = config
+            .extension_providers
+            .iter()
+            .map(|provider| format!("the extension provider {}", provider.name));
+        let aliases = config
+            .trust_domain_aliases
+            .iter()
+            .map(|alias| format!("the trust domain alias {alias}"));
+        BTreeSet::from_iter(providers.chain(aliases))
+    });
+    harms.extend(
+        old.difference(&new)
+            .map(|entry| format!("meshConfig loses {entry}, which policies may depend on")),
+    );
+    harms
+}
+
+/// One line for each namespace that uses the mesh, and that the control plane would no longer read.
+fn hidden_namespaces(
+    cluster: &Cluster,
+    old: &MeshConfig,
+    new: &MeshConfig,
+) -> Result<Vec<String>, Error> {
+    if old.discovery_selectors == new.discovery_selectors {
+        return Ok(Vec::new());
+    }
+    let pods = users::pods(cluster)?
+        .into_iter()
+        .filter(|pod| users::is_captured(pod) || users::is_gateway(pod));
+    let in_use = BTreeSet::from_iter(pods.map(|pod| pod.metadata.namespace));
+
+    let mut harms = Vec::new();
+    for Object { metadata, .. } in cluster.items::<Object>(NAMESPACES)? {
+        let name = metadata.name;
+        let labels = parse_leniently(&metadata.labels.into());
+        let is_always_read = name == NAMESPACE || name == new.root_namespace;
+        if in_use.contains(&name)
+            && !is_always_read
+            && old.discovers(&labels)
+            && !new.discovers(&labels)
+        {
+            harms.push(format!("meshConfig.discoverySelectors exclude the namespace {name}, whose pods use the mesh"));
+        }
+    }
+    Ok(harms)
 }
 
 /// One line for each DaemonSet that would leave a node where it is needed.
@@ -261,6 +334,12 @@ mod tests {
             ),
             ("clusterId=a", "global.multiCluster.clusterName=a", 0),
             ("ingress=false", "", 0),
+            (
+                "meshConfig.extensionProviders[0].name=a",
+                "meshConfig.extensionProviders[0].name=b",
+                1,
+            ),
+            ("meshConfig.trustDomainAliases={a}", "", 2),
             ("", "ingress=false,meshConfig.trustDomain=a", 2),
             ("udp.enabled=true,network=a", "", 2),
         ] {
@@ -269,11 +348,7 @@ mod tests {
                 values.set(assignments, Typing::Inferred).unwrap();
                 values
             });
-            let harms = Vec::from_iter(
-                SETTINGS
-                    .iter()
-                    .filter_map(|setting| setting.harm(&old, &new)),
-            );
+            let harms = changed_settings(&old, &new);
             assert_eq!(harms.len(), expected, "{harms:?}");
         }
     }

@@ -10,6 +10,7 @@ use serde_json::Value;
 
 use super::objects::{self, Id};
 use super::record::{Entry, Part, Record};
+use super::values::check_mesh_config;
 use super::{crds, platform};
 use crate::client::admin::Error;
 use crate::client::kubectl::Cluster;
@@ -98,6 +99,7 @@ impl Plan {
             settings,
             warnings,
         } = chart::render(&values, target)?;
+        check_mesh_config(&values)?;
         warnings
             .iter()
             .for_each(|warning| note(format_args!("warning: {warning}")));

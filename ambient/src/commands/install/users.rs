@@ -57,10 +57,7 @@ pub(super) fn of_mesh(cluster: &Cluster, record: &Record) -> Result<BTreeSet<Str
                 "the namespace {namespace} has pods in the mesh, which would have no TCP and no DNS"
             ));
         }
-        if pod
-            .all_containers()
-            .any(|container| container.image.contains("culvert/waypoint"))
-        {
+        if is_gateway(pod) {
             let name = pod
                 .metadata
                 .label(GATEWAY_NAME)
@@ -109,6 +106,12 @@ pub(super) fn is_captured(pod: &Pod) -> bool {
         pod.metadata.annotation(REDIRECTION),
         Some("enabled" | "pending")
     )
+}
+
+/// A waypoint, or any other gateway of ours.
+pub(super) fn is_gateway(pod: &Pod) -> bool {
+    pod.all_containers()
+        .any(|container| container.image.contains("culvert/waypoint"))
 }
 
 pub(super) fn has_pod_address(pod: &Pod) -> bool {

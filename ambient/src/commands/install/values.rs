@@ -5,10 +5,13 @@ use std::path::PathBuf;
 
 use chart::{REGISTRY, Typing, VERSION, Values};
 use clap::Args;
+use kinds::Problem;
+use model::input::istio::mesh_config;
 use serde_json::json;
 
 use super::record::Record;
 use crate::client::admin::Error;
+use crate::output::note;
 
 #[derive(Debug, Args)]
 pub(super) struct ValueArgs {
@@ -24,7 +27,8 @@ pub(super) struct ValueArgs {
 }
 
 impl ValueArgs {
-    pub(super) fn read(&self) -> Result<Values, Error> {
+    /// An index in an assignment refers to the list in `earlier`.
+    pub(super) fn read(&self, earlier: &Values) -> Result<Values, Error> {
         let mut values = Values::default();
         for file in &self.files {
             let failed = |cause: String| Error::new(file.display(), cause);
@@ -48,11 +52,18 @@ impl ValueArgs {
                 // Only the key, because the value may be a secret.
                 let key = assignments.split('=').next().unwrap_or_default();
                 values
-                    .set(assignments, typing)
+                    .set_over(assignments, typing, earlier)
                     .map_err(|error| Error::new(format_args!("{flag} {key}"), error))?;
             }
         }
-        Ok(values)
+
+        match values.first_gap() {
+            Some(key) => Err(Error::new(
+                key,
+                "this entry has no value; give the whole list",
+            )),
+            None => Ok(values),
+        }
     }
 }
 
@@ -85,6 +96,24 @@ pub(super) fn require_registry(values: &Values) -> Result<(), Error> {
     ))
 }
 
+/// The chart's schema accepts any `meshConfig`. A control plane does not start with an invalid one.
+pub(super) fn check_mesh_config(values: &Values) -> Result<(), Error> {
+    let Some(config) = values.get("/meshConfig") else {
+        return Ok(());
+    };
+    let as_error = |problem: Problem| {
+        Error::new(
+            problem.field.replacen("data.mesh", "meshConfig", 1),
+            problem.reason,
+        )
+    };
+    let config = mesh_config::parse_text("istio", &config.to_string()).map_err(as_error)?;
+    for problem in config.settings.problems {
+        note(format_args!("warning: {}", as_error(problem)));
+    }
+    Ok(())
+}
+
 fn is_set(values: &Values, pointer: &str) -> bool {
     values
         .get(pointer)
@@ -99,6 +128,25 @@ mod tests {
         let mut values = Values::default();
         values.set(assignments, Typing::Inferred).unwrap();
         values
+    }
+
+    #[test]
+    fn an_index_changes_the_earlier_list() {
+        let earlier = values("a.b[0].c=1");
+        let read = |assignment: &str| {
+            let arguments = ValueArgs {
+                files: Vec::new(),
+                set: vec![assignment.to_owned()],
+                set_string: Vec::new(),
+            };
+            arguments.read(&earlier).map_err(|error| error.target)
+        };
+        assert_eq!(
+            read("a.b[0].d=2,a.b[1]=3"),
+            Ok(values("a.b[0].c=1,a.b[0].d=2,a.b[1]=3"))
+        );
+        assert_eq!(read("a.b={3}"), Ok(values("a.b[0]=3")));
+        assert_eq!(read("a.b[2]=3"), Err("a.b[1]".to_owned()));
     }
 
     #[test]

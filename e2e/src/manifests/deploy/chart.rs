@@ -141,6 +141,16 @@ const ISTIOD: Template = Template {
         istio: pilot
         {{- end }}",
         ),
+        // These settings are read at the start, so a change must replace the pods.
+        (
+            "        {{- range $key, $value := .Values.istiod.podAnnotations }}",
+            r#"        {{- $atStart := pick (.Values.meshConfig | default dict) "trustDomain" "rootNamespace" }}
+        {{- if (.Values.meshConfig).discoverySelectors }}{{ $atStart = set $atStart "discoverySelectors" true }}{{ end }}
+        {{- with $atStart }}
+        culvert.io/startup-settings: {{ toJson . | toJson }}
+        {{- end }}
+LINE"#,
+        ),
         (
             "        runAsUser: 1337\n        runAsGroup: 1337\n        fsGroup: 1337",
             "        {{- if not $settings.openshift }}\nLINE\n        {{- end }}",
