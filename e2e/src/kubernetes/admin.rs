@@ -51,14 +51,9 @@ impl Admin {
 
     /// Applies an object, including its status.
     pub async fn put(&self, object: &Value) -> Result<()> {
-        let path = path(object)?;
-        let apply = async |path: &str| {
-            let applied = self.client.apply(path, self.field_manager, object).await;
-            applied.with_context(|| format!("applying {path}"))
-        };
-        apply(&path).await?;
+        self.apply(object).await?;
         if object["status"].is_object() {
-            apply(&format!("{path}/status")).await?;
+            self.put_status(object).await?;
         }
         Ok(())
     }
@@ -66,10 +61,7 @@ impl Admin {
     /// Applies only the status of an existing object.
     pub async fn put_status(&self, object: &Value) -> Result<()> {
         let path = format!("{}/status", path(object)?);
-        let applied = self.client.apply(&path, self.field_manager, object).await;
-        applied
-            .map(drop)
-            .with_context(|| format!("applying {path}"))
+        self.apply_at(&path, object).await.map(drop)
     }
 
     /// Applies an object without its status, and returns the stored object.
@@ -77,9 +69,19 @@ impl Admin {
     /// # Errors
     /// The API server rejects the object.
     pub async fn apply(&self, object: &Value) -> Result<Value> {
-        let path = path(object)?;
-        let applied = self.client.apply(&path, self.field_manager, object).await;
-        applied.with_context(|| format!("applying {path}"))
+        self.apply_at(&path(object)?, object).await
+    }
+
+    /// On a busy machine, a write can exceed the API server's fixed time limit. An apply is idempotent, so it is repeated.
+    async fn apply_at(&self, path: &str, object: &Value) -> Result<Value> {
+        let start = Instant::now();
+        loop {
+            match self.client.apply(path, self.field_manager, object).await {
+                Err(RequestError::Timeout(_) | RequestError::Status { code: 504, .. })
+                    if start.elapsed() < WAIT_TIMEOUT => {}
+                applied => return applied.with_context(|| format!("applying {path}")),
+            }
+        }
     }
 
     /// Gets an object, or `None` if it does not exist.
