@@ -86,7 +86,7 @@ impl Record {
     }
 }
 
-/// The control planes in the namespace, whoever has installed them.
+/// The control planes in the namespace, including those of other tools.
 pub(super) fn control_planes(cluster: &Cluster) -> Result<Vec<objects::Live>, Error> {
     cluster.items(&format!(
         "/apis/apps/v1/namespaces/{NAMESPACE}/deployments?labelSelector=app%3Distiod"
