@@ -124,7 +124,7 @@ async fn an_uninstall_keeps_what_is_in_use() -> Result<()> {
     cluster.start_controllers()?;
     let terminal = Terminal(&cluster);
     terminal.apply("install --set ipam.enabled=true", 0, "is applied")?;
-    let policy = policy("nobody", &json!([{}]));
+    let policy = policy("sample", &json!([{}]));
     for object in [&namespace("shop"), &captured_pod(), &policy] {
         cluster.put(object).await?;
     }
