@@ -3,6 +3,8 @@
 //! comments, and the lines that chart values control are replaced. A line to replace that is missing or occurs twice is
 //! an error.
 
+mod control_plane;
+mod daemon_sets;
 mod ipam;
 mod pod;
 
@@ -10,6 +12,8 @@ use std::path::PathBuf;
 
 use anyhow::{Context as _, Result, ensure};
 
+use self::control_plane::ISTIOD;
+use self::daemon_sets::{AGENT, ZTUNNEL};
 use super::BASE;
 
 /// The directory of the chart's templates.
@@ -116,356 +120,6 @@ const LINKERD: Template = Template {
     wrapper: ("{{- if $settings.linkerd }}\n", "{{- end }}\n"),
 };
 
-const ISTIOD: Template = Template {
-    file: "istiod-lite.yaml",
-    lines: &[
-        (
-            "# Ingress gateways. Secrets that listeners or plugins reference are read by name, and never listed.",
-            "{{- if $ingress }}\nLINE",
-        ),
-        (
-            "# Authenticates the tokens that proxies present.",
-            "{{- end }}\nLINE",
-        ),
-        ("  replicas: 2", "  replicas: {{ .Values.istiod.replicas }}"),
-        (
-            "  minAvailable: 1",
-            "  minAvailable: {{ if gt (int .Values.istiod.replicas) 1 }}1{{ else }}0{{ end }}",
-        ),
-        (
-            "        istio: pilot",
-            "        {{- if $suffix }}
-        istio: istiod
-        istio.io/rev: culvert
-        {{- else }}
-        istio: pilot
-        {{- end }}",
-        ),
-        // These settings are read at the start, so a change must replace the pods.
-        (
-            "        {{- range $key, $value := .Values.istiod.podAnnotations }}",
-            r#"        {{- $atStart := pick (.Values.meshConfig | default dict) "trustDomain" "rootNamespace" }}
-        {{- if (.Values.meshConfig).discoverySelectors }}{{ $atStart = set $atStart "discoverySelectors" true }}{{ end }}
-        {{- with $atStart }}
-        culvert.io/startup-settings: {{ toJson . | toJson }}
-        {{- end }}
-LINE"#,
-        ),
-        (
-            "        runAsUser: 1337\n        runAsGroup: 1337\n        fsGroup: 1337",
-            "        {{- if not $settings.openshift }}\nLINE\n        {{- end }}",
-        ),
-        (
-            "      nodeSelector: {kubernetes.io/os: linux}",
-            r#"      nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") ($settings.istiodNodeSelector | default dict) | toJson }}
-      {{- with $settings.istiodTolerations }}
-      tolerations: {{ toJson . }}
-      {{- end }}"#,
-        ),
-        PULL_SECRETS,
-        (
-            "        image: registry.invalid/culvert/istiod-lite:VERSION",
-            "        image: IMAGE(istiod-lite)",
-        ),
-        (
-            "        - --admin=127.0.0.1:8080",
-            r#"LINE
-        {{- with $settings.revisions }}
-        - {{ printf "--revision=%s" . | quote }}
-        {{- end }}
-        {{- if not $ingress }}
-        - --ingress=false
-        {{- end }}
-        {{- with .Values.trustDomain }}
-        - {{ printf "--trust-domain=%s" . | quote }}
-        {{- end }}
-        {{- with $settings.clusterId }}
-        - {{ printf "--cluster-id=%s" . | quote }}
-        {{- end }}"#,
-        ),
-        (
-            r#"        - {name: WAYPOINT_IMAGE, value: "registry.invalid/culvert/waypoint:VERSION"}"#,
-            r#"        - {name: WAYPOINT_IMAGE, value: IMAGE(waypoint)}
-        {{- with $settings.pullSecrets }}
-        - {name: WAYPOINT_IMAGE_PULL_SECRETS, value: {{ join "," . | quote }}}
-        {{- end }}
-        {{- with $settings.pullPolicy }}
-        - {name: WAYPOINT_IMAGE_PULL_POLICY, value: {{ quote . }}}
-        {{- end }}
-        {{- if $settings.openshift }}
-        - {name: PLATFORM, value: openshift}
-        {{- end }}
-        {{- if $settings.multiCluster }}
-        - {name: AMBIENT_ENABLE_MULTI_NETWORK, value: "true"}
-        {{- end }}
-        {{- with $settings.remoteTrustDomains }}
-        - {name: REMOTE_TRUST_DOMAINS, value: {{ quote . }}}
-        {{- end }}
-        {{- with $settings.network }}
-        - {name: NETWORK, value: {{ quote . }}}
-        {{- end }}
-        {{- if (.Values.networkPolicy).enforce }}
-        - {name: ENFORCE_NETWORK_POLICY, value: "true"}
-        {{- end }}
-        {{- if $settings.ipam.cidrGroups }}
-        - {name: CIDR_GROUPS_ENABLED, value: "true"}
-        {{- end }}
-        {{- with $settings.linkerd }}
-        - {name: LINKERD_ENABLED, value: "true"}
-        - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
-        {{- if .injectEnrols }}
-        - {name: LINKERD_INJECT_ENROLS, value: "true"}
-        {{- end }}
-        {{- range $name, $value := dict "NAMESPACE" .namespace "TRUST_DOMAIN" .trustDomain "DEFAULT_INBOUND_POLICY" .defaultInboundPolicy "CLUSTER_NETWORKS" .clusterNetworks "OPAQUE_PORTS" .opaquePorts }}
-        {{- with $value }}
-        - {name: LINKERD_{{ $name }}, value: {{ quote . }}}
-        {{- end }}
-        {{- end }}
-        {{- end }}"#,
-        ),
-        (
-            "        - {name: http, containerPort: 15014}",
-            "LINE
-        {{- if $settings.linkerd }}
-        - {name: l5d-identity, containerPort: 8080}
-        - {name: l5d-destination, containerPort: 8086}
-        - {name: l5d-policy, containerPort: 8090}
-        - {name: linkerd-inject, containerPort: 8443}
-        {{- end }}",
-        ),
-        (
-            "  - {name: http-monitoring, port: 15014, targetPort: http, appProtocol: http}",
-            "LINE
-  {{- if $settings.linkerd }}
-  - {name: linkerd-inject, port: 8443, targetPort: linkerd-inject, appProtocol: https}
-  {{- end }}",
-        ),
-        CLUSTER_DOMAIN,
-        (RUST_LOG_LINE, "VARIABLES(istiod)"),
-        (
-            "          requests: {cpu: 100m, memory: 256Mi}",
-            "          requests: {{ toJson .Values.istiod.requests }}",
-        ),
-        (
-            "          limits: {memory: 1Gi}",
-            r#"          {{- /* The default limit could be below another request, which Kubernetes refuses. */}}
-          {{- $default := eq (toString (.Values.istiod.requests).memory) "256Mi" | ternary (dict "memory" "1Gi") (dict) }}
-          {{- with merge (dict) (.Values.istiod.limits | default (dict)) $default }}
-          limits: {{ toJson . }}
-          {{- end }}"#,
-        ),
-    ],
-    everywhere: &[
-        ("name: istiod\n", "name: istiod{{ $suffix }}\n"),
-        ("Name: istiod\n", "Name: istiod{{ $suffix }}\n"),
-        ("name: istiod,", "name: istiod{{ $suffix }},"),
-        ("name: istiod}", "name: istiod{{ $suffix }}}"),
-        (
-            "clusterrole-istio-system",
-            "clusterrole-istio-system{{ $suffix }}",
-        ),
-        ("istiod-lite-leader", "istiod-lite-leader{{ $suffix }}"),
-        ("-public-keys", "-public-keys{{ $suffix }}"),
-        ("-remote-exports", "-remote-exports{{ $suffix }}"),
-        // Istio's own revisions are labelled this way, and its default revision selects `istio: pilot`.
-        (
-            "{app: istiod, istio: pilot}",
-            "{app: istiod, istio: {{ if $suffix }}istiod, istio.io/rev: culvert{{ else }}pilot{{ end }}}",
-        ),
-        (
-            "selector: {app: istiod}",
-            "selector: {app: istiod{{ $revision }}}",
-        ),
-        (
-            "matchLabels: {app: istiod}",
-            "matchLabels: {app: istiod{{ $revision }}}",
-        ),
-    ],
-    wrapper: (
-        r#"{{- $revision := $suffix | empty | ternary "" ", istio.io/rev: culvert" }}
-{{- $ingress := ne (toString .Values.ingress) "false" }}
-"#,
-        r"{{- with .Values.meshConfig }}
----
-apiVersion: v1
-kind: ConfigMap
-metadata:
-  name: istio{{ $suffix }}
-  namespace: istio-system
-  labels: {app: istiod}
-data:
-  mesh: |
-    {{- toYaml . | nindent 4 }}
-{{- end }}
-",
-    ),
-};
-
-const AGENT: Template = Template {
-    file: "redirect.yaml",
-    lines: &[
-        (
-            "      nodeSelector: {kubernetes.io/os: linux}",
-            r#"      {{- $labelled := $settings.labelledNodes | ternary (dict "culvert.io/agent" "culvert") dict }}
-      nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") $labelled (.Values.cni.nodeSelector | default dict) | toJson }}"#,
-        ),
-        (
-            TOLERATIONS,
-            "      {{- with .Values.cni.tolerations }}\n      tolerations: {{ toJson . }}\n      {{- else }}\nLINE\n      {{- end }}",
-        ),
-        PULL_SECRETS,
-        (
-            "        image: registry.invalid/culvert/redirect:VERSION",
-            "        image: IMAGE(redirect)",
-        ),
-        (
-            "        - {name: KUBELET_PROBES, value: tagged}",
-            "LINE
-        {{- if $suffix }}
-        - {name: DAEMON_SET_NAME, value: istio-cni-node{{ $suffix }}}
-        {{- end }}
-        {{- if not $settings.hostNetwork }}
-        - {name: HOST_NETNS, value: /host/proc/1/ns/net}
-        {{- end }}
-        {{- if $settings.openshift }}
-        - {name: CHAINED_CNI_PLUGIN, value: 'false'}
-        {{- end }}",
-        ),
-        (
-            "      hostNetwork: true",
-            "      hostNetwork: {{ $settings.hostNetwork }}",
-        ),
-        (
-            "        - --health=127.0.0.1:8000",
-            "        {{- if $settings.hostNetwork }}
-        - --health=127.0.0.1:{{ $settings.healthPort }}
-        {{- else }}
-        - --health=[::]:{{ $settings.healthPort }}
-        {{- end }}",
-        ),
-        (
-            "        - {name: LOG_FORMAT, value: json}",
-            r#"LINE
-        {{- with $settings.linkerd }}
-        - {name: LINKERD_ENABLED, value: "true"}
-        {{- if .injectEnrols }}
-        - {name: LINKERD_INJECT_ENROLS, value: "true"}
-        {{- end }}
-        {{- end }}"#,
-        ),
-        (RUST_LOG_LINE, "VARIABLES(cni)"),
-        (
-            "          requests: {cpu: 100m, memory: 100Mi}",
-            "RESOURCES(cni)",
-        ),
-        SELINUX,
-    ],
-    everywhere: &[
-        ("15014", "{{ $settings.metricsPort }}"),
-        (
-            "8000, host: 127.0.0.1}",
-            "{{ $settings.healthPort }}{{ if $settings.hostNetwork }}, host: 127.0.0.1{{ end }}}",
-        ),
-        (
-            "{path: /etc/cni/net.d,",
-            "{path: {{ quote $settings.folders.netDir }},",
-        ),
-        (
-            "{path: /opt/cni/bin,",
-            "{path: {{ quote $settings.folders.binDir }},",
-        ),
-        (
-            "{path: /var/run/netns,",
-            "{path: {{ quote $settings.folders.netnsDir }},",
-        ),
-        // The runtime passes paths of the node, which the agent opens under /host.
-        (
-            "mountPath: /host/var/run/netns,",
-            r#"mountPath: {{ print "/host" $settings.folders.netnsDir | quote }},"#,
-        ),
-        (": istio-cni\n", ": istio-cni{{ $suffix }}\n"),
-        (": istio-cni,", ": istio-cni{{ $suffix }},"),
-        (": istio-cni}", ": istio-cni{{ $suffix }}}"),
-        (":istio-cni\"", ":istio-cni{{ $suffix }}\""),
-        (": istio-cni-own-node", ": istio-cni-own-node{{ $suffix }}"),
-        (": istio-cni-node\n", ": istio-cni-node{{ $suffix }}\n"),
-        (": istio-cni-node}", ": istio-cni-node{{ $suffix }}}"),
-        ("[istio-cni-node]", "[istio-cni-node{{ $suffix }}]"),
-    ],
-    wrapper: NO_WRAPPER,
-};
-
-const ZTUNNEL: Template = Template {
-    file: "ztunnel.yaml",
-    lines: &[
-        (
-            "      nodeSelector: {kubernetes.io/os: linux}",
-            r#"      nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") (.Values.ztunnel.nodeSelector | default dict) | toJson }}
-      {{- if $settings.labelledNodes }}
-      {{- if .Values.ztunnel.affinity }}{{ fail "ztunnel.affinity needs allNodes=true: until then, node labels select the nodes" }}{{ end }}
-      affinity:
-        nodeAffinity:
-          requiredDuringSchedulingIgnoredDuringExecution:
-            nodeSelectorTerms:
-            - matchExpressions: [{key: culvert.io/ztunnel, operator: In, values: [both, culvert]}]
-      {{- end }}"#,
-        ),
-        (
-            TOLERATIONS,
-            "      {{- with .Values.ztunnel.tolerations }}\n      tolerations: {{ toJson . }}\n      {{- else }}\nLINE\n      {{- end }}",
-        ),
-        PULL_SECRETS,
-        (
-            "        image: registry.invalid/culvert/ztunnel:VERSION",
-            "        image: IMAGE(ztunnel)",
-        ),
-        (
-            "        - {name: ZTUNNEL_RESOURCE_CPU_REQUEST, valueFrom: {resourceFieldRef: {resource: requests.cpu}}}",
-            "LINE
-        {{- with (.Values.ztunnel.limits).cpu }}
-        - {name: ZTUNNEL_RESOURCE_CPU_LIMIT, value: {{ quote . }}}
-        {{- end }}",
-        ),
-        CLUSTER_DOMAIN,
-        (RUST_LOG_LINE, "VARIABLES(ztunnel)"),
-        (
-            "          requests: {cpu: 200m, memory: 512Mi}",
-            "RESOURCES(ztunnel)",
-        ),
-        (
-            "      terminationGracePeriodSeconds: 30",
-            "      terminationGracePeriodSeconds: {{ .Values.ztunnel.gracePeriodSeconds }}",
-        ),
-        (
-            r#"        - {name: TERMINATION_GRACE_PERIOD_SECONDS, value: "30"}"#,
-            "        - {name: TERMINATION_GRACE_PERIOD_SECONDS, value: {{ .Values.ztunnel.gracePeriodSeconds | quote }}}",
-        ),
-        (
-            "        - {name: ISTIO_META_CLUSTER_ID, value: Kubernetes}",
-            r#"        - {name: ISTIO_META_CLUSTER_ID, value: {{ $settings.clusterId | default "Kubernetes" | quote }}}
-        {{- if (.Values.udp).enabled }}
-        - {name: ENABLE_UDP, value: "true"}
-        {{- end }}
-        {{- with $settings.remoteTrustDomains }}
-        - {name: REMOTE_TRUST_DOMAINS, value: {{ quote . }}}
-        {{- end }}
-        {{- with $settings.network }}
-        - {name: NETWORK, value: {{ quote . }}}
-        {{- end }}"#,
-        ),
-        SELINUX,
-    ],
-    everywhere: &[
-        (": ztunnel\n", ": ztunnel{{ $suffix }}\n"),
-        ("{app: ztunnel}", "{app: ztunnel{{ $suffix }}}"),
-        (
-            "istiod.istio-system.svc",
-            "istiod{{ $suffix }}.istio-system.svc",
-        ),
-    ],
-    wrapper: NO_WRAPPER,
-};
-
 /// Defines the variables of a template that uses them.
 const SETTINGS: &str = r#"{{- $settings := include "culvert.settings" . | fromJson }}
 {{- $suffix := $settings.suffix }}
@@ -570,7 +224,7 @@ impl Template {
             let count = text.matches(&line).count();
             ensure!(
                 count == 1,
-                "the line `{}` occurs {count} times; e2e/src/manifests/deploy/chart.rs expects it once",
+                "the line `{}` occurs {count} times; e2e/src/manifests/deploy/chart expects it once",
                 line.trim()
             );
             text = text.replace(&line, &format!("\n{replacement}\n"));
@@ -578,7 +232,7 @@ impl Template {
         for (part, replacement) in self.everywhere {
             ensure!(
                 text.contains(part),
-                "{part:?} is missing; e2e/src/manifests/deploy/chart.rs expects it"
+                "{part:?} is missing; e2e/src/manifests/deploy/chart expects it"
             );
             text = text.replace(part, replacement);
         }
