@@ -325,16 +325,20 @@ pub fn eventually<T>(
     timeout: Duration,
     mut attempt: impl FnMut() -> Result<T>,
 ) -> Result<T> {
-    let deadline = Instant::now() + timeout;
+    const MIN_PAUSE: Duration = Duration::from_millis(100);
+    const MAX_PAUSE: Duration = Duration::from_millis(500);
+
+    let start = Instant::now();
     loop {
         match attempt() {
             Ok(value) => return Ok(value),
-            Err(error) if Instant::now() >= deadline => {
+            Err(error) if start.elapsed() >= timeout => {
                 logs::print_lab_logs();
                 return Err(error)
                     .with_context(|| format!("timed out after {timeout:?}, expected: {expected}"));
             }
-            Err(_) => std::thread::park_timeout(Duration::from_millis(100)),
+            // Most attempts start processes, so a long wait would take CPU time from other suites.
+            Err(_) => std::thread::park_timeout((start.elapsed() / 10).clamp(MIN_PAUSE, MAX_PAUSE)),
         }
     }
 }
