@@ -274,7 +274,8 @@ spec:
   replicas: {{ .Values.istiod.replicas }}
   strategy:
     type: RollingUpdate
-    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+    {{- $isExclusive := ((.Values.istiod.affinity).podAntiAffinity).requiredDuringSchedulingIgnoredDuringExecution }}
+    rollingUpdate: {maxSurge: 1, maxUnavailable: {{ if and $isExclusive (gt (int .Values.istiod.replicas) 1) }}1{{ else }}0{{ end }}}
   selector:
     matchLabels: {app: istiod{{ $revision }}}
   template:

@@ -56,6 +56,23 @@ fn each_workload_gets_its_own_pod_settings() -> Result<()> {
 }
 
 #[test]
+fn required_anti_affinity_lets_a_rollout_stop_one_of_several_replicas() -> Result<()> {
+    let affinity = "istiod.affinity.podAntiAffinity.requiredDuringSchedulingIgnoredDuringExecution[0].topologyKey=zone";
+    for (replicas, unavailable) in [(1, 0), (2, 1)] {
+        let objects = helm(&[affinity, &format!("istiod.replicas={replicas}")])?;
+        let strategy = &objects["Deployment istio-system/istiod"]["spec"]["strategy"];
+        assert_eq!(strategy["rollingUpdate"]["maxUnavailable"], unavailable);
+    }
+    Ok(())
+}
+
+#[test]
+fn a_gateway_class_patch_without_spec_is_refused() {
+    let error = helm(&["gatewayClasses.istio.deployment.replicas=2"]).unwrap_err();
+    assert!(format!("{error:#}").contains("replicas"), "{error:#}");
+}
+
+#[test]
 fn gateway_classes_become_class_defaults() -> Result<()> {
     let objects = helm(&["gatewayClasses.istio-waypoint.deployment.spec.replicas=2"])?;
     let defaults = &objects["ConfigMap istio-system/culvert-gatewayclass-istio-waypoint"];

@@ -15,6 +15,12 @@ pub(super) const ISTIOD: Template = Template {
             "{{- end }}\nLINE",
         ),
         ("  replicas: 2", "  replicas: {{ .Values.istiod.replicas }}"),
+        // With one replica on each allowed node, a new pod fits only after an old one has stopped.
+        (
+            "    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}",
+            "    {{- $isExclusive := ((.Values.istiod.affinity).podAntiAffinity).requiredDuringSchedulingIgnoredDuringExecution }}
+    rollingUpdate: {maxSurge: 1, maxUnavailable: {{ if and $isExclusive (gt (int .Values.istiod.replicas) 1) }}1{{ else }}0{{ end }}}",
+        ),
         (
             "  minAvailable: 1",
             "  minAvailable: {{ if gt (int .Values.istiod.replicas) 1 }}1{{ else }}0{{ end }}",
