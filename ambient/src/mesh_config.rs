@@ -1,76 +1,69 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The fields of Istio's MeshConfig that the installer and the connectivity test depend on.
+//! Istio's MeshConfig, as the control plane parses it, for the installer and the connectivity test.
 
-use std::collections::BTreeMap;
-
-use kinds::labels::Selector;
-use serde::Deserialize;
+use chart::Values;
+use kinds::Problem;
+use model::Labels;
+use model::input::istio::mesh_config::{MeshConfig, parse_text};
 
 use crate::client::admin::Error;
 use crate::client::kubectl::{Cluster, NAMESPACES};
-use crate::json::parse_leniently;
-use crate::kubernetes::{Object, Reference};
+use crate::kubernetes::Object;
 
-pub(crate) type Labels = BTreeMap<String, String>;
+const CONFIG_MAP: &str = "istio";
 
-#[derive(Debug, Default, Deserialize)]
-#[serde(default, rename_all = "camelCase")]
-pub(crate) struct MeshConfig {
-    pub(crate) root_namespace: String,
-    pub(crate) discovery_selectors: Vec<Selector>,
-    pub(crate) extension_providers: Vec<Reference>,
-    pub(crate) trust_domain_aliases: Vec<String>,
-}
-
-impl MeshConfig {
-    /// Leaves out what is invalid, which `ambient check` reports.
-    pub(crate) fn read(
-        cluster: &Cluster,
-        namespace: &str,
-        revision: Option<&str>,
-    ) -> Result<Self, Error> {
-        let names = revision
-            .map(|revision| format!("istio-{revision}"))
-            .into_iter()
-            .chain(["istio".to_owned()]);
-        for name in names {
-            if let Some(map) =
-                cluster.find::<Object>(&format!("{NAMESPACES}/{namespace}/configmaps"), &name)?
-            {
-                let document = map
-                    .data
-                    .get("mesh")
-                    .and_then(|yaml| chart::documents(yaml).ok()?.pop());
-                return Ok(parse_leniently(&document.unwrap_or_default()));
-            }
-        }
-        Ok(Self::default())
-    }
-
-    pub(crate) fn discovers(&self, labels: &Labels) -> bool {
-        self.discovery_selectors.is_empty()
-            || self
-                .discovery_selectors
-                .iter()
-                .any(|selector| selector.matches(labels))
-    }
-
-    /// These labels of a new namespace, and those that it needs to be discovered.
-    pub(crate) fn discoverable(&self, labels: &Labels) -> Option<Labels> {
-        let completed = self.discovery_selectors.iter().map(|selector| {
-            let required = selector.required_labels().map(|(key, values)| {
-                (
-                    key.to_owned(),
-                    values.and_then(<[_]>::first).cloned().unwrap_or_default(),
+pub(crate) fn of_cluster(
+    cluster: &Cluster,
+    namespace: &str,
+    revision: Option<&str>,
+) -> Result<MeshConfig, Error> {
+    let names = revision
+        .map(|revision| format!("{CONFIG_MAP}-{revision}"))
+        .into_iter()
+        .chain([CONFIG_MAP.to_owned()]);
+    for name in names {
+        if let Some(map) =
+            cluster.find::<Object>(&format!("{NAMESPACES}/{namespace}/configmaps"), &name)?
+        {
+            let text = map.data.get("mesh").map_or("", String::as_str);
+            return parse_text(&name, text).map_err(|problem| {
+                Error::new(
+                    format_args!("ConfigMap {namespace}/{name}: {}", problem.field),
+                    problem.reason,
                 )
             });
-            required.chain(labels.clone()).collect()
-        });
-        [labels.clone()]
-            .into_iter()
-            .chain(completed)
-            .find(|labels| self.discovers(labels))
+        }
     }
+    Ok(MeshConfig::default())
+}
+
+pub(crate) fn of_values(values: &Values) -> Result<MeshConfig, Problem> {
+    match values.get("/meshConfig") {
+        Some(config) => parse_text(CONFIG_MAP, &config.to_string()),
+        None => Ok(MeshConfig::default()),
+    }
+}
+
+pub(crate) fn discovers(config: &MeshConfig, labels: &Labels) -> bool {
+    let selectors = &config.discovery_selectors;
+    selectors.is_empty() || selectors.iter().any(|selector| selector.matches(labels))
+}
+
+/// These labels of a new namespace, and those that it needs to be discovered.
+pub(crate) fn discoverable(config: &MeshConfig, labels: &Labels) -> Option<Labels> {
+    let completed = config.discovery_selectors.iter().map(|selector| {
+        let required = selector.required_labels().map(|(key, values)| {
+            (
+                key.to_owned(),
+                values.and_then(<[_]>::first).cloned().unwrap_or_default(),
+            )
+        });
+        required.chain(labels.clone()).collect()
+    });
+    [labels.clone()]
+        .into_iter()
+        .chain(completed)
+        .find(|labels| discovers(config, labels))
 }
 
 #[cfg(test)]
@@ -86,13 +79,18 @@ mod tests {
             (json!([]), json!({"name": "test"})),
             (json!([by_name]), json!(null)),
             (
+                json!([{"matchLabels": {"mesh": true, "tier": 1}}]),
+                json!({"name": "test", "mesh": "true", "tier": "1"}),
+            ),
+            (
                 json!([by_name, {"matchLabels": {"mesh": "a"}}]),
                 json!({"name": "test", "mesh": "a"}),
             ),
         ] {
-            let config: MeshConfig = parse_leniently(&json!({"discoverySelectors": selectors}));
+            let config =
+                parse_text(CONFIG_MAP, &format!("discoverySelectors: {selectors}")).unwrap();
             let labels = Labels::from([("name".to_owned(), "test".to_owned())]);
-            assert_eq!(json!(config.discoverable(&labels)), expected);
+            assert_eq!(json!(discoverable(&config, &labels)), expected);
         }
     }
 }

@@ -21,7 +21,7 @@ use crate::client::kubectl::{Cluster, NAMESPACES, name};
 use crate::client::port::Port;
 use crate::client::ztunnels::Ztunnels;
 use crate::kubernetes::{Object, Pod};
-use crate::mesh_config::MeshConfig;
+use crate::mesh_config;
 use crate::output::{CommandResult, Output, note};
 
 const DEFAULT_MAX_NODES: u16 = 3;
@@ -126,7 +126,7 @@ fn findings(arguments: &Arguments) -> Result<Vec<Finding>, Error> {
         revision: ztunnels.revision(),
     };
     // A user who may not read it can still test a mesh without discovery selectors.
-    let config = MeshConfig::read(cluster, &ztunnels.system_namespace, plan.revision)
+    let config = mesh_config::of_cluster(cluster, &ztunnels.system_namespace, plan.revision)
         .inspect_err(|error| note(error));
     let Some(manifest) = plan.namespace(&config.unwrap_or_default()) else {
         let message = format!(

@@ -20,7 +20,7 @@ mod values;
 use std::process::ExitCode;
 use std::time::Duration;
 
-use chart::{NAMESPACE, VERSION, Values};
+use chart::{NAMESPACE, VERSION};
 use clap::{Args, ValueEnum};
 
 use self::plan::Plan;
@@ -83,7 +83,7 @@ enum DryRun {
 }
 
 pub(crate) fn install(arguments: &Arguments) -> CommandResult {
-    let values = arguments.values.read(&Values::default())?;
+    let values = arguments.values.read(None)?;
     if arguments.dry_run == Some(DryRun::Client) {
         return Ok((Plan::offline(values)?.yaml(), ExitCode::SUCCESS));
     }
@@ -128,9 +128,9 @@ pub(crate) fn upgrade(
     let cluster = &common.cluster;
     let record = Record::read(cluster)?.ok_or_else(|| record::missing(cluster))?;
     let values = if *reset_values {
-        common.values.read(&Values::default())?
+        common.values.read(None)?
     } else {
-        values::reuse(&common.values.read(&record.values)?, &record)?
+        common.values.read(Some(&record))?
     };
 
     let plan = Plan::new(

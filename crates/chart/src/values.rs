@@ -47,26 +47,29 @@ impl Values {
 
     /// Adds assignments such as `a.b=1,c[0].d=x,e={y,z}`. A backslash escapes the next character.
     ///
-    /// # Errors
-    /// The syntax is wrong.
-    pub fn set(&mut self, assignments: &str, typing: Typing) -> Result<(), Error> {
-        self.set_over(assignments, typing, &Self::default())
-    }
-
-    /// Like [`Self::set`], but an index changes a copy of the list in `earlier`, unless these values have that list.
+    /// `a.b=null` removes that key, so that its default applies. In a file, `null` removes the default, as in Helm.
     ///
     /// # Errors
     /// The syntax is wrong.
-    pub fn set_over(
-        &mut self,
-        assignments: &str,
-        typing: Typing,
-        earlier: &Self,
-    ) -> Result<(), Error> {
+    pub fn set(&mut self, assignments: &str, typing: Typing) -> Result<(), Error> {
         let mut rest = assignments.chars();
         while !rest.as_str().is_empty() {
-            let slot = read_key(&mut self.0, &earlier.0, &mut rest)?;
-            *slot = read_value(&mut rest, typing)?;
+            let path = read_path(&mut rest)?;
+            match (read_value(&mut rest, typing)?, &path[..]) {
+                (Value::Null, [parents @ .., Step::Key(key)]) => {
+                    let parent = parents
+                        .iter()
+                        .try_fold(&mut self.0, |value, step| step.find(value));
+                    if let Some(Value::Object(fields)) = parent {
+                        fields.remove(key);
+                    }
+                }
+                (new, _) => {
+                    *path
+                        .iter()
+                        .fold(&mut self.0, |value, step| step.find_or_create(value)) = new
+                }
+            }
         }
         Ok(())
     }
@@ -81,17 +84,11 @@ impl Values {
         first_gap(&self.0).map(|key| key.trim_start_matches('.').to_owned())
     }
 
-    /// These values on top of those of an earlier run. A `null` forgets the earlier value, so that the default applies.
-    #[must_use]
-    pub fn over(&self, mut earlier: Self) -> Self {
-        overlay(&mut earlier.0, &self.0);
-        earlier
-    }
-
     pub(crate) fn with_defaults(&self) -> Result<Value, Error> {
         let mut defaults = Self::default();
         defaults.add_yaml(DEFAULTS)?;
-        Ok(self.over(defaults).0)
+        overlay(&mut defaults.0, &self.0);
+        Ok(defaults.0)
     }
 }
 
@@ -137,24 +134,53 @@ fn overlay(old: &mut Value, new: &Value) {
     }
 }
 
-/// Reads up to and including `=`, and creates the maps and lists on the way.
-fn read_key<'v>(
-    mut slot: &'v mut Value,
-    mut earlier: &Value,
-    rest: &mut Chars<'_>,
-) -> Result<&'v mut Value, Error> {
+/// One part of the left side of an assignment.
+enum Step {
+    Key(String),
+    Index(usize),
+}
+
+impl Step {
+    fn find<'v>(&self, parent: &'v mut Value) -> Option<&'v mut Value> {
+        match self {
+            Self::Key(key) => parent.get_mut(key),
+            Self::Index(index) => parent.get_mut(index),
+        }
+    }
+
+    /// Replaces a parent of another type.
+    fn find_or_create<'v>(&self, parent: &'v mut Value) -> &'v mut Value {
+        match self {
+            Self::Key(key) => {
+                if !parent.is_object() {
+                    *parent = json!({});
+                }
+                &mut parent[key]
+            }
+            Self::Index(index) => {
+                let mut items = parent
+                    .as_array_mut()
+                    .map(std::mem::take)
+                    .unwrap_or_default();
+                items.resize(items.len().max(index + 1), Value::Null);
+                *parent = items.into();
+                &mut parent[index]
+            }
+        }
+    }
+}
+
+/// Reads up to and including `=`.
+fn read_path(rest: &mut Chars<'_>) -> Result<Vec<Step>, Error> {
+    let mut path = Vec::new();
     let mut separator = Some('.');
     for _ in 0..MAX_DEPTH {
         match separator {
-            Some('=') => return Ok(slot),
+            Some('=') => return Ok(path),
             Some('.') => {
                 let key;
                 (key, separator) = read_until(rest, ".[=,");
-                if !slot.is_object() {
-                    *slot = json!({});
-                }
-                earlier = &earlier[&key];
-                slot = &mut slot[key];
+                path.push(Step::Key(key));
             }
             Some('[') => {
                 let index = read_until(rest, "]")
@@ -165,15 +191,7 @@ fn read_key<'v>(
                 let index = index.ok_or_else(|| {
                     Error::Syntax(format!("an index must be from 0 to {MAX_LIST_INDEX}"))
                 })?;
-                let mut items = slot
-                    .as_array()
-                    .or(earlier.as_array())
-                    .cloned()
-                    .unwrap_or_default();
-                earlier = &Value::Null;
-                items.resize(items.len().max(index + 1), Value::Null);
-                *slot = items.into();
-                slot = &mut slot[index];
+                path.push(Step::Index(index));
                 separator = rest.next();
             }
             _ => {
@@ -264,13 +282,26 @@ mod tests {
     }
 
     #[test]
-    fn null_forgets_an_earlier_value() {
-        let values = set("logLevel=null,istiod.replicas=3")
-            .unwrap()
-            .over(set("logLevel=debug,istiod.env.A=b").unwrap());
-        assert_eq!(
-            values.0,
-            json!({"istiod": {"replicas": 3, "env": {"A": "b"}}})
-        );
+    fn assigning_null_restores_the_default() {
+        for (assignments, expected) in [
+            ("a.b=1,a.c=2,a.b=null", json!({"a": {"c": 2}})),
+            ("a=1,a=null,a=null", json!({})),
+            ("a.b[0].c=null", json!({})),
+            ("a[0].b=1,a[0].c=2,a[0].b=null", json!({"a": [{"c": 2}]})),
+        ] {
+            assert_eq!(set(assignments).unwrap().0, expected, "{assignments}");
+        }
+    }
+
+    #[test]
+    fn null_in_a_file_removes_the_default_each_time() {
+        let mut values = set("ztunnel.requests.cpu=1").unwrap();
+        for _ in 0..2 {
+            values.add_yaml("ztunnel: {requests: {cpu: null}}").unwrap();
+            assert_eq!(
+                values.with_defaults().unwrap()["ztunnel"]["requests"],
+                json!({"memory": "512Mi"})
+            );
+        }
     }
 }

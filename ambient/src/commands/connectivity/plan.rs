@@ -4,11 +4,12 @@
 use std::collections::BTreeMap;
 
 use admin_api::test_app::{CallResult, ECHOED_HEADER, PATHS, SERVER_PORT};
+use model::input::istio::mesh_config::MeshConfig;
 use serde_json::{Value, json};
 
 use crate::client::ztunnels::Pod;
 use crate::commands::waypoint::gateway::{self, DATAPLANE_MODE, USE_WAYPOINT};
-use crate::mesh_config::MeshConfig;
+use crate::mesh_config::discoverable;
 
 /// The service account, label and Service of the pods that may call each other.
 const MEMBER: &str = "member";
@@ -61,7 +62,8 @@ impl Plan<'_> {
         let labels = labels
             .into_iter()
             .chain(self.revision.map(|revision| ("istio.io/rev", revision)));
-        let labels = config.discoverable(
+        let labels = discoverable(
+            config,
             &labels
                 .map(|(key, value)| (key.to_owned(), value.to_owned()))
                 .collect(),

@@ -7,7 +7,9 @@ use std::collections::BTreeSet;
 
 use chart::{NAMESPACE, Values};
 use kinds::placement::{Node, Placement};
+use model::input::istio::mesh_config::MeshConfig;
 use serde::Deserialize;
+use serde_json::Value;
 
 use super::objects::Id;
 use super::plan::Plan;
@@ -17,7 +19,7 @@ use crate::client::admin::Error;
 use crate::client::kubectl::{Cluster, NAMESPACES};
 use crate::json::{parse_leniently, text};
 use crate::kubernetes::{Object, Pod};
-use crate::mesh_config::MeshConfig;
+use crate::mesh_config::{self, discovers};
 use crate::output::note;
 
 const NODES: &str = "/api/v1/nodes";
@@ -190,26 +192,29 @@ pub(super) fn refuse(cluster: &Cluster, earlier: &Record, plan: &Plan) -> Result
     ))
 }
 
+/// A plan is made only of valid values.
 fn mesh_config(values: &Values) -> MeshConfig {
-    values
-        .get("/meshConfig")
-        .map(parse_leniently)
-        .unwrap_or_default()
+    mesh_config::of_values(values).unwrap_or_default()
 }
 
 fn changed_settings(old: &Values, new: &Values) -> Vec<String> {
     let mut harms = Vec::from_iter(SETTINGS.iter().filter_map(|setting| setting.harm(old, new)));
-    if old.get("/meshConfig").is_some() && new.get("/meshConfig").is_none() {
-        harms.push("meshConfig loses all its settings".to_owned());
+    if let Some(Value::Object(settings)) = old.get("/meshConfig")
+        && new.get("/meshConfig").is_none()
+    {
+        harms.extend(
+            settings
+                .keys()
+                .map(|key| format!("meshConfig is removed, and with it {key}")),
+        );
     }
 
     // A values file replaces a whole list, so an entry is easily lost.
     let [old, new] = [old, new].map(|values| {
         let config = mesh_config(values);
         let providers = config
-            .extension_providers
-            .iter()
-            .map(|provider| format!("the extension provider {}", provider.name));
+            .provider_names()
+            .map(|name| format!("the extension provider {name}"));
         let aliases = config
             .trust_domain_aliases
             .iter()
@@ -241,11 +246,13 @@ fn hidden_namespaces(
     for Object { metadata, .. } in cluster.items::<Object>(NAMESPACES)? {
         let name = metadata.name;
         let labels = parse_leniently(&metadata.labels.into());
-        let is_always_read = name == NAMESPACE || name == new.root_namespace;
+        let is_always_read =
+            name == NAMESPACE || new.settings.root_namespace.as_ref() == Some(&name);
         if in_use.contains(&name)
             && !is_always_read
-            && old.discovers(&labels)
-            && !new.discovers(&labels)
+            && metadata.deletion_timestamp.is_none()
+            && discovers(old, &labels)
+            && !discovers(new, &labels)
         {
             harms.push(format!("meshConfig.discoverySelectors exclude the namespace {name}, whose pods use the mesh"));
         }

@@ -6,11 +6,11 @@ use std::path::PathBuf;
 use chart::{REGISTRY, Typing, VERSION, Values};
 use clap::Args;
 use kinds::Problem;
-use model::input::istio::mesh_config;
 use serde_json::json;
 
 use super::record::Record;
 use crate::client::admin::Error;
+use crate::mesh_config;
 use crate::output::note;
 
 #[derive(Debug, Args)]
@@ -27,9 +27,12 @@ pub(super) struct ValueArgs {
 }
 
 impl ValueArgs {
-    /// An index in an assignment refers to the list in `earlier`.
-    pub(super) fn read(&self, earlier: &Values) -> Result<Values, Error> {
-        let mut values = Values::default();
+    /// The given values, on top of the recorded ones.
+    pub(super) fn read(&self, record: Option<&Record>) -> Result<Values, Error> {
+        let mut given = Values::default();
+        let mut values = record
+            .map(|record| record.values.clone())
+            .unwrap_or_default();
         for file in &self.files {
             let failed = |cause: String| Error::new(file.display(), cause);
             let path = if file.as_os_str() == "-" {
@@ -41,6 +44,7 @@ impl ValueArgs {
             let text = kinds::parse::decode_text(bytes).map_err(failed)?;
             values
                 .add_yaml(&text)
+                .and_then(|()| given.add_yaml(&text))
                 .map_err(|error| failed(error.to_string()))?;
         }
 
@@ -52,38 +56,41 @@ impl ValueArgs {
                 // Only the key, because the value may be a secret.
                 let key = assignments.split('=').next().unwrap_or_default();
                 values
-                    .set_over(assignments, typing, earlier)
+                    .set(assignments, typing)
+                    .and_then(|()| given.set(assignments, typing))
                     .map_err(|error| Error::new(format_args!("{flag} {key}"), error))?;
             }
         }
 
-        match values.first_gap() {
-            Some(key) => Err(Error::new(
+        if let Some(key) = values.first_gap() {
+            return Err(Error::new(
                 key,
                 "this entry has no value; give the whole list",
-            )),
-            None => Ok(values),
+            ));
         }
+        if let Some(record) = record {
+            refuse_old_images(&given, &values, record)?;
+        }
+        Ok(values)
     }
 }
 
-/// The given values on top of the recorded ones. Refuses to keep old images under new manifests, unless asked to.
-pub(super) fn reuse(given: &Values, record: &Record) -> Result<Values, Error> {
-    let values = given.over(record.values.clone());
+/// Old images stay under new manifests only if they are given again.
+fn refuse_old_images(given: &Values, values: &Values, record: &Record) -> Result<(), Error> {
     if record.version == VERSION && values.get("/image/tag") == record.values.get("/image/tag") {
-        return Ok(values);
+        return Ok(());
     }
 
     for key in ["tag", "digests"] {
         let pointer = format!("/image/{key}");
-        if is_set(&values, &pointer) && given.get(&pointer) != values.get(&pointer) {
+        if is_set(values, &pointer) && given.get(&pointer) != values.get(&pointer) {
             let cause = format!(
                 "an earlier run has set it, so the old images would stay; give it again, or --set image.{key}=null"
             );
             return Err(Error::new(format_args!("image.{key}"), cause));
         }
     }
-    Ok(values)
+    Ok(())
 }
 
 pub(super) fn require_registry(values: &Values) -> Result<(), Error> {
@@ -98,16 +105,13 @@ pub(super) fn require_registry(values: &Values) -> Result<(), Error> {
 
 /// The chart's schema accepts any `meshConfig`. A control plane does not start with an invalid one.
 pub(super) fn check_mesh_config(values: &Values) -> Result<(), Error> {
-    let Some(config) = values.get("/meshConfig") else {
-        return Ok(());
-    };
     let as_error = |problem: Problem| {
         Error::new(
             problem.field.replacen("data.mesh", "meshConfig", 1),
             problem.reason,
         )
     };
-    let config = mesh_config::parse_text("istio", &config.to_string()).map_err(as_error)?;
+    let config = mesh_config::of_values(values).map_err(as_error)?;
     for problem in config.settings.problems {
         note(format_args!("warning: {}", as_error(problem)));
     }
@@ -130,17 +134,24 @@ mod tests {
         values
     }
 
+    /// An error is reduced to the key that it names.
+    fn upgrade(version: &str, recorded: &str, given: &str) -> Result<Values, String> {
+        let record = Record {
+            version: version.to_owned(),
+            values: values(recorded),
+            objects: Vec::new(),
+        };
+        let arguments = ValueArgs {
+            files: Vec::new(),
+            set: vec![given.to_owned()],
+            set_string: Vec::new(),
+        };
+        arguments.read(Some(&record)).map_err(|error| error.target)
+    }
+
     #[test]
     fn an_index_changes_the_earlier_list() {
-        let earlier = values("a.b[0].c=1");
-        let read = |assignment: &str| {
-            let arguments = ValueArgs {
-                files: Vec::new(),
-                set: vec![assignment.to_owned()],
-                set_string: Vec::new(),
-            };
-            arguments.read(&earlier).map_err(|error| error.target)
-        };
+        let read = |given| upgrade(VERSION, "a.b[0].c=1", given);
         assert_eq!(
             read("a.b[0].d=2,a.b[1]=3"),
             Ok(values("a.b[0].c=1,a.b[0].d=2,a.b[1]=3"))
@@ -169,14 +180,8 @@ mod tests {
                 Some("image.digests"),
             ),
         ] {
-            let record = Record {
-                version: version.to_owned(),
-                values: values(recorded),
-                objects: Vec::new(),
-            };
-            let error = reuse(&values(given), &record).err();
             assert_eq!(
-                error.map(|error| error.target).as_deref(),
+                upgrade(version, recorded, given).err().as_deref(),
                 refused,
                 "{recorded} {given}"
             );

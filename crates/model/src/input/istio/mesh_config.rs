@@ -30,7 +30,7 @@ pub struct MeshConfig {
     /// How waypoints normalize request paths.
     pub(crate) path_normalization: PathNormalization,
     /// Trust domains that are treated as the mesh's own.
-    pub(crate) trust_domain_aliases: Vec<String>,
+    pub trust_domain_aliases: Vec<String>,
     /// `numTrustedProxies`: how many proxies in front of a waypoint are trusted to report the client address.
     pub(crate) trusted_hops: u32,
     /// `proxyProtocol`: whether connections to gateways start with a PROXY protocol header.
@@ -38,7 +38,7 @@ pub struct MeshConfig {
     /// The extension providers that policies and telemetry refer to.
     pub(crate) providers: Vec<Provider>,
     /// Only namespaces that match one of these are indexed. Empty means all.
-    pub(crate) discovery_selectors: Vec<Selector>,
+    pub discovery_selectors: Vec<Selector>,
     /// Which Services are global.
     pub(crate) service_scope: ServiceScope,
     /// The other keys.
@@ -93,6 +93,11 @@ impl MeshConfig {
             policy.rules.iter().all(matches)
         });
         matched.map_or(rules.default, |policy| policy.visibility)
+    }
+
+    /// The names of all extension providers, also of unusable ones.
+    pub fn provider_names(&self) -> impl Iterator<Item = &str> {
+        self.providers.iter().map(|provider| &*provider.name)
     }
 
     /// All providers as ext_authz servers for CUSTOM policies. Unusable ones have the reason in `invalid`.
