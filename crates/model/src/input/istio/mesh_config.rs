@@ -196,7 +196,8 @@ pub fn parse_text(config_map: &str, text: &str) -> Result<MeshConfig, Problem> {
     proxy
         .other
         .extend(others.map(|(key, value)| (format!("gatewayTopology.{key}"), value)));
-    let settings = settings::parse(raw.other, proxy.other);
+    let mut settings = settings::parse(raw.other, proxy.other);
+    settings.problems.extend(unknown_selector_keys(text));
     // Ignoring one of these would change every identity, or drop the mesh-wide policies.
     for key in ["trustDomain", "rootNamespace"] {
         let mut problems = settings.problems.iter();
@@ -331,6 +332,37 @@ fn parse_selectors(selectors: &[kinds::LabelSelector]) -> Result<Vec<Selector>, 
 
 fn parse_selector(selector: &kinds::LabelSelector) -> Result<Selector, SelectorError> {
     Selector::parse_with(selector, Validation::Structure)
+}
+
+/// A selector with a misspelled key matches more namespaces than intended, as in Istio.
+fn unknown_selector_keys(text: &str) -> Vec<Problem> {
+    fn entries(list: &serde_json::Value) -> impl Iterator<Item = (usize, &serde_json::Value)> {
+        list.as_array().into_iter().flatten().enumerate()
+    }
+
+    let config: serde_json::Value = serde_saphyr::from_str(text).unwrap_or_default();
+    let mut problems = Vec::new();
+    let mut check = |path: String, selector: &serde_json::Value| {
+        for (key, _) in selector.as_object().into_iter().flatten() {
+            if key != "matchLabels" && key != "matchExpressions" {
+                let reason = "is ignored: a selector has only matchLabels and matchExpressions";
+                problems.push(Problem::new(field(&format!("{path}.{key}")), reason));
+            }
+        }
+    };
+
+    for (index, selector) in entries(&config["discoverySelectors"]) {
+        check(format!("discoverySelectors[{index}]"), selector);
+    }
+    for (position, policy) in entries(&config["serviceEntryVisibility"]["policies"]) {
+        for (index, rule) in entries(&policy["matchingRules"]) {
+            let path = format!(
+                "serviceEntryVisibility.policies[{position}].matchingRules[{index}].namespaceSelector"
+            );
+            check(path, &rule["namespaceSelector"]);
+        }
+    }
+    problems
 }
 
 fn first_line(text: &str) -> String {
@@ -522,5 +554,19 @@ defaultConfig: {gatewayTopology: {numTrustedProxies: 2}, discoveryAddress: x}
         ] {
             assert_eq!(config(text).expect_err(text).field, field);
         }
+    }
+
+    #[test]
+    fn a_misspelled_key_of_a_selector_is_reported() {
+        let mesh = "discoverySelectors: [{matchLabels: {a: b}}, {matchLabel: {a: b}}]
+serviceEntryVisibility: {policies: [{matchingRules: [{namespaceSelector: {a: b}}]}]}";
+        let problems = config(mesh).unwrap().settings.problems;
+        assert_eq!(
+            Vec::from_iter(problems.iter().map(|problem| &problem.field)),
+            [
+                "data.mesh.discoverySelectors[1].matchLabel",
+                "data.mesh.serviceEntryVisibility.policies[0].matchingRules[0].namespaceSelector.a"
+            ]
+        );
     }
 }
