@@ -53,7 +53,10 @@ fn main() -> ExitCode {
 /// `redirect preflight …`
 fn preflight() -> ExitCode {
     let arguments: preflight::Arguments = subcommand_arguments();
-    let (text, passed) = preflight::run(&arguments);
+    let variables = std::env::vars_os()
+        .filter_map(|(name, value)| name.into_string().ok().zip(value.into_string().ok()));
+    let settings = Config::read(&variables.collect());
+    let (text, passed) = preflight::run(&arguments, settings.err());
     print!("{text}");
     if arguments.keep_running {
         loop {

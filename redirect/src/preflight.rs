@@ -13,6 +13,7 @@ use std::path::PathBuf;
 
 use admin_api::preflight::{self as api, Level};
 use clap::{Parser, ValueEnum};
+use ops::env_vars::ConfigError;
 
 use crate::cni::install::conflist::InstallMode;
 use crate::rules::model::Family;
@@ -60,6 +61,9 @@ pub struct Arguments {
     /// Whether the plugin runs after the primary one; otherwise Multus calls it
     #[arg(long, env = "CHAINED_CNI_PLUGIN", default_value_t = true, action = clap::ArgAction::Set)]
     chained_cni_plugin: bool,
+    /// Also check that the agent accepts the variables of this environment
+    #[arg(long)]
+    agent_settings: bool,
     /// Output format
     #[arg(long, value_enum, default_value_t = Output::Table)]
     output: Output,
@@ -110,7 +114,9 @@ impl Finding {
 }
 
 /// Runs all checks. Returns the report and whether none failed.
-pub fn run(arguments: &Arguments) -> (String, bool) {
+///
+/// `settings_error` is why an agent would not start with the variables of this process.
+pub fn run(arguments: &Arguments, settings_error: Option<ConfigError>) -> (String, bool) {
     let mut findings: Vec<Finding> = [Family::V4, Family::V6]
         .into_iter()
         .map(|family| self_test_finding(family, self_test::run(family)))
@@ -152,6 +158,17 @@ pub fn run(arguments: &Arguments) -> (String, bool) {
     if is_foreign && (arguments.in_cluster || arguments.kubeconfig.is_some()) {
         findings.extend(gather::cluster(arguments.kubeconfig.as_deref(), probes));
     }
+    if arguments.agent_settings
+        && let Some(error) = settings_error
+    {
+        findings.push(Finding::problem(
+            "agent settings",
+            Level::Failure,
+            error.to_string(),
+            "the agent's environment, which is cni.env in the chart",
+        ));
+    }
+
     let passed = findings
         .iter()
         .all(|finding| finding.level < Level::Failure);

@@ -6,6 +6,7 @@
 //! can continue an interrupted run.
 
 mod crds;
+mod discovery;
 mod disruption;
 mod objects;
 mod plan;

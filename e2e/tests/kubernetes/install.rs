@@ -185,7 +185,22 @@ async fn an_upgrade_that_disrupts_running_pods_needs_force() -> Result<()> {
     };
     let mut pod = captured_pod();
     pod["spec"]["nodeName"] = "a".into();
-    for object in [node("a"), node("b"), namespace("shop"), pod] {
+    let grant = json!({
+        "apiVersion": "gateway.networking.k8s.io/v1beta1", "kind": "ReferenceGrant",
+        "metadata": {"namespace": "legacy", "name": "web"},
+        "spec": {
+            "from": [{"group": "gateway.networking.k8s.io", "kind": "HTTPRoute", "namespace": "shop"}],
+            "to": [{"group": "", "kind": "Service"}],
+        },
+    });
+    for object in [
+        node("a"),
+        node("b"),
+        namespace("shop"),
+        namespace("legacy"),
+        pod,
+        grant,
+    ] {
         cluster.put(&object).await?;
     }
 
@@ -199,7 +214,7 @@ async fn an_upgrade_that_disrupts_running_pods_needs_force() -> Result<()> {
         (
             "meshConfig.discoverySelectors[0].matchLabels.a=b",
             2,
-            "exclude the namespace shop",
+            "legacy, which has the ReferenceGrant legacy/web\n  meshConfig.discoverySelectors exclude the namespace shop, whose pods",
         ),
         (
             "clusterId=west",

@@ -67,6 +67,21 @@ fn required_anti_affinity_lets_a_rollout_stop_one_of_several_replicas() -> Resul
 }
 
 #[test]
+fn a_log_level_that_would_stop_the_programs_is_refused() {
+    for (level, is_valid) in [
+        (r"WARN\,a::b=debug", true),
+        ("warning", false),
+        ("default:debug", false),
+    ] {
+        assert_eq!(
+            helm(&[&format!("logLevel={level}")]).is_ok(),
+            is_valid,
+            "{level}"
+        );
+    }
+}
+
+#[test]
 fn a_gateway_class_patch_without_spec_is_refused() {
     let error = helm(&["gatewayClasses.istio.deployment.replicas=2"]).unwrap_err();
     assert!(format!("{error:#}").contains("replicas"), "{error:#}");

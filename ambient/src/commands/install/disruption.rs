@@ -7,19 +7,19 @@ use std::collections::BTreeSet;
 
 use chart::{NAMESPACE, Values};
 use kinds::placement::{Node, Placement};
-use model::input::istio::mesh_config::MeshConfig;
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::discovery::hidden_namespaces;
 use super::objects::Id;
 use super::plan::Plan;
 use super::record::{Part, Record};
 use super::users;
 use crate::client::admin::Error;
-use crate::client::kubectl::{Cluster, NAMESPACES};
+use crate::client::kubectl::Cluster;
 use crate::json::{parse_leniently, text};
 use crate::kubernetes::{Object, Pod};
-use crate::mesh_config::{self, discovers};
+use crate::mesh_config;
 use crate::output::note;
 
 const NODES: &str = "/api/v1/nodes";
@@ -170,8 +170,8 @@ pub(super) fn refuse(cluster: &Cluster, earlier: &Record, plan: &Plan) -> Result
     harms.extend(abandoned_pods(cluster, plan)?);
     harms.extend(hidden_namespaces(
         cluster,
-        &mesh_config(&earlier.values),
-        &mesh_config(&plan.record.values),
+        &earlier.values,
+        &plan.record.values,
     )?);
     if plan.record.has("DaemonSet", "ipam-agent")
         && !earlier.has("DaemonSet", "ipam-agent")
@@ -192,11 +192,6 @@ pub(super) fn refuse(cluster: &Cluster, earlier: &Record, plan: &Plan) -> Result
     ))
 }
 
-/// A plan is made only of valid values.
-fn mesh_config(values: &Values) -> MeshConfig {
-    mesh_config::of_values(values).unwrap_or_default()
-}
-
 fn changed_settings(old: &Values, new: &Values) -> Vec<String> {
     let mut harms = Vec::from_iter(SETTINGS.iter().filter_map(|setting| setting.harm(old, new)));
     if let Some(Value::Object(settings)) = old.get("/meshConfig")
@@ -211,7 +206,7 @@ fn changed_settings(old: &Values, new: &Values) -> Vec<String> {
 
     // A values file replaces a whole list, so an entry is easily lost.
     let [old, new] = [old, new].map(|values| {
-        let config = mesh_config(values);
+        let config = mesh_config::of_values(values).unwrap_or_default();
         let providers = config
             .provider_names()
             .map(|name| format!("the extension provider {name}"));
@@ -226,38 +221,6 @@ fn changed_settings(old: &Values, new: &Values) -> Vec<String> {
             .map(|entry| format!("meshConfig loses {entry}, which policies may depend on")),
     );
     harms
-}
-
-/// One line for each namespace that uses the mesh, and that the control plane would no longer read.
-fn hidden_namespaces(
-    cluster: &Cluster,
-    old: &MeshConfig,
-    new: &MeshConfig,
-) -> Result<Vec<String>, Error> {
-    if old.discovery_selectors == new.discovery_selectors {
-        return Ok(Vec::new());
-    }
-    let pods = users::pods(cluster)?
-        .into_iter()
-        .filter(|pod| users::is_captured(pod) || users::is_gateway(pod));
-    let in_use = BTreeSet::from_iter(pods.map(|pod| pod.metadata.namespace));
-
-    let mut harms = Vec::new();
-    for Object { metadata, .. } in cluster.items::<Object>(NAMESPACES)? {
-        let name = metadata.name;
-        let labels = parse_leniently(&metadata.labels.into());
-        let is_always_read =
-            name == NAMESPACE || new.settings.root_namespace.as_ref() == Some(&name);
-        if in_use.contains(&name)
-            && !is_always_read
-            && metadata.deletion_timestamp.is_none()
-            && discovers(old, &labels)
-            && !discovers(new, &labels)
-        {
-            harms.push(format!("meshConfig.discoverySelectors exclude the namespace {name}, whose pods use the mesh"));
-        }
-    }
-    Ok(harms)
 }
 
 /// One line for each DaemonSet that would leave a node where it is needed.

@@ -198,6 +198,7 @@ fn pod(plan: &Plan) -> Value {
         "preflight",
         "--host-root=/host",
         "--cni-bin-dir=/opt/cni/bin",
+        "--agent-settings",
         "--output=json",
         "--keep-running",
     ];
