@@ -41,6 +41,8 @@ struct Applied {
     /// The allocations of pods whose rules are installed, or `None` before the first installation.
     allocations: Option<Vec<Allocation>>,
     plan: Arc<Plan>,
+    /// The cluster has no policy and the node no rule, so an allocation needs no update.
+    is_idle: bool,
 }
 
 impl Applied {
@@ -53,6 +55,7 @@ impl Applied {
                 == (allocation.ip, &allocation.owner, &allocation.pod_uid)
         };
         match &self.allocations {
+            _ if self.is_idle => true,
             Some(allocations) => allocations.iter().any(is_same),
             None => self
                 .namespaces
@@ -144,9 +147,10 @@ impl Enforcer {
         let mut resync = tokio::time::interval_at(Instant::now() + period, period);
         let report = self.state.problems.datapath.clone();
         loop {
+            let is_idle = self.applied.borrow().is_idle;
             tokio::select! {
                 () = self.view.changed() => {}
-                _ = allocations.changed() => {}
+                _ = allocations.changed(), if !is_idle => {}
                 _ = resync.tick() => {
                     if !self.view.is_listed() {
                         report.set_errors("network policy", Some("NetworkPolicies, Pods or Namespaces cannot be listed"));
@@ -158,6 +162,8 @@ impl Enforcer {
                 }
             }
 
+            // The change may be the first policy, whose pods must wait also if the update fails.
+            self.applied.send_modify(|applied| applied.is_idle = false);
             if self.view.is_listed() {
                 let started = Instant::now();
                 report.set_errors("network policy", self.update().await.err());
@@ -209,6 +215,7 @@ impl Enforcer {
             namespaces: Some(namespaces.clone()),
             allocations: Some(allocations),
             plan,
+            is_idle: namespaces.is_empty(),
         });
         // A file that is cut short reads as unknown, which makes every ADD wait.
         if previous.namespaces.as_ref() != Some(&namespaces) {
