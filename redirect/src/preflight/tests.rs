@@ -149,7 +149,7 @@ fn self_test_passes_and_is_reported_as_table_and_json() {
     let run_with = |output: &str| {
         let host_root = root.path().to_str().unwrap();
         let args = ["preflight", "--host-root", host_root, "--output", output];
-        run(&Arguments::try_parse_from(args).unwrap())
+        run(&Arguments::try_parse_from(args).unwrap(), None)
     };
     let (text, passed) = run_with("table");
     assert!(passed, "{text}");
