@@ -72,16 +72,9 @@ impl Admin {
         self.apply_at(&path(object)?, object).await
     }
 
-    /// On a busy machine, a write can exceed the API server's fixed time limit. An apply is idempotent, so it is repeated.
     async fn apply_at(&self, path: &str, object: &Value) -> Result<Value> {
-        let start = Instant::now();
-        loop {
-            match self.client.apply(path, self.field_manager, object).await {
-                Err(RequestError::Timeout(_) | RequestError::Status { code: 504, .. })
-                    if start.elapsed() < WAIT_TIMEOUT => {}
-                applied => return applied.with_context(|| format!("applying {path}")),
-            }
-        }
+        let applied = retry_timeouts(|| self.client.apply(path, self.field_manager, object)).await;
+        applied.with_context(|| format!("applying {path}"))
     }
 
     /// Gets an object, or `None` if it does not exist.
@@ -244,9 +237,8 @@ impl Admin {
             request["spec"]["boundObjectRef"] =
                 json!({"apiVersion": "v1", "kind": "Pod", "name": name, "uid": uid});
         }
-        let issued = self
-            .call(Method::POST, &path, Some(("application/json", &request)))
-            .await;
+        let body = Some(("application/json", &request));
+        let issued = retry_timeouts(|| self.call(Method::POST, &path, body)).await;
         let issued = issued.with_context(|| format!("POST {path}"))?;
         let token = issued["status"]["token"].as_str().context("no token")?;
         Ok(token.to_owned())
@@ -260,6 +252,10 @@ impl Admin {
     /// Installs the given CRD and waits until it is served.
     pub async fn install_crd(&self, crd: &Value) -> Result<()> {
         self.put(crd).await?;
+        self.wait_until_served(crd).await
+    }
+
+    pub(crate) async fn wait_until_served(&self, crd: &Value) -> Result<()> {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let spec = &crd["spec"];
         let (group, plural) = (text(&spec["group"]), text(&spec["names"]["plural"]));
@@ -293,13 +289,37 @@ impl Admin {
         path: &str,
         body: Option<(&str, &Value)>,
     ) -> Result<Value, RequestError> {
-        let mut request = Request::builder().method(method).uri(path);
-        if let Some((content_type, _)) = body {
-            request = request.header(header::CONTENT_TYPE, content_type);
+        let send = || {
+            let mut request = Request::builder().method(&method).uri(path);
+            if let Some((content_type, _)) = body {
+                request = request.header(header::CONTENT_TYPE, content_type);
+            }
+            let body = body.map(|(_, body)| body.to_string().into_bytes());
+            let request = request.body(body.unwrap_or_default());
+            self.client.call(request.expect("a path is a URI"))
+        };
+
+        // Every patch of this client is idempotent.
+        if matches!(method, Method::GET | Method::PATCH) {
+            retry_timeouts(send).await
+        } else {
+            send().await
         }
-        let body = body.map(|(_, body)| body.to_string().into_bytes());
-        let request = request.body(body.unwrap_or_default());
-        self.client.call(request.expect("a path is a URI")).await
+    }
+}
+
+/// Repeats an idempotent request. On a busy machine, one can exceed the fixed time limit of the client or the server.
+async fn retry_timeouts<F>(send: impl Fn() -> F) -> Result<Value, RequestError>
+where
+    F: Future<Output = Result<Value, RequestError>>,
+{
+    let start = Instant::now();
+    loop {
+        match send().await {
+            Err(RequestError::Timeout(_) | RequestError::Status { code: 504, .. })
+                if start.elapsed() < WAIT_TIMEOUT => {}
+            result => return result,
+        }
     }
 }
 

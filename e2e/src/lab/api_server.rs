@@ -11,7 +11,6 @@ use std::path::PathBuf;
 use std::time::{Duration, Instant};
 
 use anyhow::{Context as _, Result};
-use futures_util::future::try_join_all;
 use serde_json::{Value, json};
 use tokio::task::JoinHandle;
 use tokio_util::sync::CancellationToken;
@@ -202,10 +201,16 @@ async fn deploy(admin: &Admin, layout: Layout) -> Result<()> {
     install(admin, objects).await
 }
 
-/// The CRDs go first, concurrently, because each is slow to become established.
+/// The CRDs go first. They are awaited one at a time, because polling dozens at once starves the server that establishes them.
 pub(super) async fn install(admin: &Admin, objects: Vec<Value>) -> Result<()> {
     let (crds, others): (Vec<Value>, Vec<Value>) = objects.into_iter().partition(is_crd);
-    try_join_all(crds.iter().map(|crd| admin.install_crd(crd))).await?;
+    for crd in &crds {
+        admin.put(crd).await?;
+    }
+    for crd in &crds {
+        admin.wait_until_served(crd).await?;
+    }
+
     for object in &others {
         admin.put(object).await?;
     }
