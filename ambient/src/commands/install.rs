@@ -5,6 +5,7 @@
 //! dry run, [`disruption`] and the nodes' [`preflight`]. The [`record`] is written first, so that `upgrade` and [`uninstall`]
 //! can continue an interrupted run.
 
+mod capacity;
 mod crds;
 mod discovery;
 mod disruption;

@@ -18,8 +18,10 @@ static ROOT: LazyLock<Schema> = LazyLock::new(|| {
 #[derive(Default, Deserialize)]
 #[serde(default, deny_unknown_fields, rename_all = "camelCase")]
 struct Schema {
-    #[serde(rename = "$schema", alias = "description")]
-    _comment: String,
+    #[serde(rename = "$schema")]
+    _dialect: String,
+    /// Beside a `pattern`, it is the same rule in words.
+    description: Option<String>,
     #[serde(rename = "$ref")]
     reference: Option<String>,
     definitions: BTreeMap<String, Self>,
@@ -154,7 +156,10 @@ impl Schema {
                 let pattern = self.pattern.as_ref()?;
                 let regex = RegexBuilder::new(pattern).unicode(false).build();
                 let matches = regex.is_ok_and(|regex| regex.is_match(text.as_bytes()));
-                (!matches).then(|| format!("{value} does not match {pattern}"))
+                (!matches).then(|| match &self.description {
+                    Some(description) => format!("expected {description}, not {value}"),
+                    None => format!("{value} does not match {pattern}"),
+                })
             }
             Value::Number(number) => match (number.as_f64()?, self.minimum, self.maximum) {
                 (number, Some(minimum), _) if number < minimum => {
@@ -197,11 +202,8 @@ impl Schema {
                     problems.extend(schema.problems(value, &path_of(key)))
                 }
                 (None, Some(Additional::Allowed(false))) => {
-                    let similar = self
-                        .properties
-                        .keys()
-                        .find(|known| strsim::normalized_damerau_levenshtein(known, key) > 0.7);
-                    let hint = similar
+                    let hint = self
+                        .suggestion(key)
                         .map(|known| format!("; did you mean {known}?"))
                         .unwrap_or_default();
                     problems.push(format!(
@@ -214,6 +216,15 @@ impl Schema {
         }
         problems
     }
+
+    fn suggestion(&self, unknown: &str) -> Option<&str> {
+        // Istio's charts have one more level.
+        if unknown == "resources" && self.properties.contains_key("requests") {
+            return Some("requests or limits");
+        }
+        let mut keys = self.properties.keys().map(String::as_str);
+        keys.find(|known| strsim::normalized_damerau_levenshtein(known, unknown) > 0.7)
+    }
 }
 
 #[cfg(test)]
@@ -225,7 +236,7 @@ mod tests {
         let mut values = Values::default();
         values
             .set(
-                "cni.healthPort=0,image.tag=1,istiod.replica=3,ztunnel.podLabels.app=a",
+                "cni.healthPort=0,image.tag=1,istiod.replica=3,logLevel=warning,ztunnel.podLabels.app=a,ztunnel.resources.a=1",
                 Typing::Inferred,
             )
             .unwrap();
@@ -235,7 +246,9 @@ mod tests {
             "cni.healthPort: must be at least 1
 image.tag: expected string, not integer; quote it, or use --set-string
 istiod.replica: the chart has no such value; did you mean replicas?
-ztunnel.podLabels: \"app\" is reserved"
+logLevel: expected off, error, warn, info, debug or trace, or a list such as info,xds=debug, not \"warning\"
+ztunnel.podLabels: \"app\" is reserved
+ztunnel.resources: the chart has no such value; did you mean requests or limits?"
         );
     }
 }

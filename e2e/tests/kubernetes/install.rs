@@ -181,6 +181,7 @@ async fn an_upgrade_that_disrupts_running_pods_needs_force() -> Result<()> {
             "apiVersion": "v1", "kind": "Node",
             "metadata": {"name": name, "labels": {"kubernetes.io/os": "linux", "pool": name}},
             "spec": {"taints": [{"key": "reserved", "effect": "NoSchedule"}]},
+            "status": {"allocatable": {"cpu": "1900m", "memory": "4Gi"}},
         })
     };
     let mut pod = captured_pod();
@@ -220,6 +221,16 @@ async fn an_upgrade_that_disrupts_running_pods_needs_force() -> Result<()> {
             "clusterId=west",
             2,
             r#"clusterId from "Kubernetes" to "west""#,
+        ),
+        (
+            "cni.requests.cpu=100",
+            2,
+            "istio-cni-node requests cpu 100, but the node a has 1900m",
+        ),
+        (
+            "cni.env.EXCLUDE_NAMESPACES=shop",
+            2,
+            "policies of the pod shop/web",
         ),
         (
             "ztunnel.nodeSelector.pool=b",

@@ -154,7 +154,9 @@ fn check_mesh_pods(ztunnels: &Ztunnels, scope: &Scope) -> Vec<Finding> {
         &pages(ztunnels, &pods.replicas, "/debug/problems"),
         scope,
     ));
-    let proxies: Vec<String> = pods.ztunnels.iter().map(|pod| pod.name.clone()).collect();
+    // The others are reported with their phase.
+    let running = pods.ztunnels.iter().filter(|pod| pod.phase == "Running");
+    let proxies: Vec<String> = running.map(|pod| pod.name.clone()).collect();
     findings.extend(control_plane::sync(
         &pages(ztunnels, &pods.replicas, "/debug/connections"),
         &proxies,

@@ -10,6 +10,7 @@ use kinds::placement::{Node, Placement};
 use serde::Deserialize;
 use serde_json::Value;
 
+use super::capacity::oversized_requests;
 use super::discovery::hidden_namespaces;
 use super::objects::Id;
 use super::plan::Plan;
@@ -22,7 +23,7 @@ use crate::kubernetes::{Object, Pod};
 use crate::mesh_config;
 use crate::output::note;
 
-const NODES: &str = "/api/v1/nodes";
+pub(super) const NODES: &str = "/api/v1/nodes";
 
 /// A value that a mesh in use depends on.
 struct Setting {
@@ -168,6 +169,8 @@ pub(super) fn refuse(cluster: &Cluster, earlier: &Record, plan: &Plan) -> Result
         harms.clear();
     }
     harms.extend(abandoned_pods(cluster, plan)?);
+    harms.extend(oversized_requests(cluster, plan)?);
+    harms.extend(excluded_pod(cluster, &plan.record.values)?);
     harms.extend(hidden_namespaces(
         cluster,
         &earlier.values,
@@ -221,6 +224,29 @@ fn changed_settings(old: &Values, new: &Values) -> Vec<String> {
             .map(|entry| format!("meshConfig loses {entry}, which policies may depend on")),
     );
     harms
+}
+
+/// Names a pod that the node agents would take out of the mesh.
+fn excluded_pod(cluster: &Cluster, values: &Values) -> Result<Option<String>, Error> {
+    let Some(excluded) = values.get("/cni/env/EXCLUDE_NAMESPACES").map(text) else {
+        return Ok(None);
+    };
+
+    let is_excluded = |pod: &Pod| {
+        excluded
+            .split(',')
+            .any(|name| name.trim() == pod.metadata.namespace)
+    };
+    let pods = users::pods(cluster)?;
+    let pod = pods
+        .iter()
+        .find(|pod| users::is_captured(pod) && is_excluded(pod));
+    Ok(pod.map(|pod| {
+        format!(
+            "cni.env.EXCLUDE_NAMESPACES ends the encryption and the policies of the pod {}",
+            pod.metadata.full_name()
+        )
+    }))
 }
 
 /// One line for each DaemonSet that would leave a node where it is needed.
