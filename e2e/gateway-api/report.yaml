@@ -1,5 +1,5 @@
 apiVersion: gateway.networking.k8s.io/v1
-date: "2026-12-31T05:24:34Z"
+date: "2027-01-01T06:06:33Z"
 gatewayAPIChannel: experimental
 gatewayAPIVersion: v1.7.0
 implementation:
@@ -8,42 +8,10 @@ implementation:
   organization: culvert
   project: culvert
   url: https://culvert.example
-  version: 0.1.0
+  version: 0.2.0
 kind: ConformanceReport
 mode: default
 profiles:
-- core:
-    result: success
-    statistics:
-      Failed: 0
-      Passed: 3
-      Skipped: 0
-  name: MESH-GRPC
-  summary: Core tests succeeded.
-- core:
-    result: success
-    statistics:
-      Failed: 0
-      Passed: 7
-      Skipped: 0
-  extended:
-    result: success
-    statistics:
-      Failed: 0
-      Passed: 7
-      Skipped: 0
-    supportedFeatures:
-    - MeshClusterIPMatching
-    - MeshConsumerRoute
-    - MeshHTTPRouteBackendRequestHeaderModification
-    - MeshHTTPRouteNamedRouteRule
-    - MeshHTTPRouteQueryParamMatching
-    - MeshHTTPRouteRedirectPath
-    - MeshHTTPRouteRedirectPort
-    - MeshHTTPRouteRewritePath
-    - MeshHTTPRouteSchemeRedirect
-  name: MESH-HTTP
-  summary: Core tests succeeded. Extended tests succeeded.
 - core:
     result: success
     statistics:
@@ -234,6 +202,38 @@ profiles:
     - GatewayAddressRoutabilityCluster
     - GatewayListenerFilters
   name: GATEWAY-UDP
+  summary: Core tests succeeded. Extended tests succeeded.
+- core:
+    result: success
+    statistics:
+      Failed: 0
+      Passed: 3
+      Skipped: 0
+  name: MESH-GRPC
+  summary: Core tests succeeded.
+- core:
+    result: success
+    statistics:
+      Failed: 0
+      Passed: 7
+      Skipped: 0
+  extended:
+    result: success
+    statistics:
+      Failed: 0
+      Passed: 7
+      Skipped: 0
+    supportedFeatures:
+    - MeshClusterIPMatching
+    - MeshConsumerRoute
+    - MeshHTTPRouteBackendRequestHeaderModification
+    - MeshHTTPRouteNamedRouteRule
+    - MeshHTTPRouteQueryParamMatching
+    - MeshHTTPRouteRedirectPath
+    - MeshHTTPRouteRedirectPort
+    - MeshHTTPRouteRewritePath
+    - MeshHTTPRouteSchemeRedirect
+  name: MESH-HTTP
   summary: Core tests succeeded. Extended tests succeeded.
 succeededProvisionalTests:
 - BackendTLSPolicyPreserveForeignStatus
