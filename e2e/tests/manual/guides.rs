@@ -11,7 +11,6 @@
 use std::fs;
 use std::path::Path;
 use std::process::Command;
-use std::time::Duration;
 
 use anyhow::{Context as _, Result, ensure};
 use e2e::handle::{HANG_TIMEOUT, Lab, SharedLab, StartOptions, eventually, ztunnels_with};
@@ -23,7 +22,7 @@ use e2e::topology::{IpamMode, Layout};
 use serde_json::{Value, json};
 
 use crate::manual::page::{self, Block};
-use crate::manual::terminal::Terminal;
+use crate::manual::terminal::{BLOCK_TIMEOUT, Terminal};
 use crate::manual::{E2E, REPOSITORY, metrics, output, program};
 
 /// These share a lab, in this order. Each cleans up in its last block.
@@ -61,14 +60,11 @@ const RUN_ELSEWHERE: [(&str, &str); 2] = [
     ("guides/oauth2-proxy.md", "e2e/ingress/oauth2-proxy.sh"),
 ];
 
-/// Only guards against a hang. An unoptimized waypoint needs minutes to compile a Go module while other suites run.
-const BLOCK_TIMEOUT: Duration = HANG_TIMEOUT.saturating_mul(4);
-
 /// Replaces the lab's pods with those of a reader's cluster, on the nodes that the pages show.
 const USE_SAMPLE_PODS: &str = r#"
 kubectl delete -f deploy/samples/guides.yaml -l app
 kubectl delete -n shop authorizationpolicy/web-refuses-stranger service/{web,web-headless,vault}
-kubectl create -f deploy/samples/guides.yaml --dry-run=client -o json |
+kubectl create -f deploy/samples/guides.yaml --dry-run=client --validate=false -o json |
   jq 'if .kind == "Pod" then .spec.nodeName = (if .metadata.name | IN("web-b", "vault", "ledger") then "node-b" else "node-a" end) else . end' |
   kubectl apply -f -
 kubectl wait pods -A --all --for=condition=Ready --timeout=2m
@@ -249,7 +245,7 @@ fn run_page(lab: &Lab, page: &str, inspect: fn(&Lab) -> Result<()>) -> Result<()
 fn run_until_output(terminal: &Terminal<'_>, script: &Block, shown: &Block) -> Result<()> {
     let varies: Vec<&str> = shown.varies.split_terminator(',').collect();
     eventually(&shown.text, BLOCK_TIMEOUT, || {
-        let actual = terminal.run(&script.text)?;
+        let actual = terminal.run_with_timeout(&script.text, HANG_TIMEOUT)?;
         ensure!(
             output::matches(&shown.text, &actual, &varies)?,
             "got:\n{actual}"

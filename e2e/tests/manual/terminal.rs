@@ -5,6 +5,7 @@ use std::fs;
 use std::os::unix::fs::symlink;
 use std::path::Path;
 use std::process::{Command, Stdio};
+use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use e2e::handle::{HANG_TIMEOUT, Lab};
@@ -12,6 +13,10 @@ use e2e::topology::Cluster;
 use tempfile::{NamedTempFile, TempDir};
 
 use crate::manual::{E2E, REPOSITORY, program};
+
+/// Only guards against a hang. While other suites start their labs, one `kubectl apply` can take a minute, and an
+/// unoptimized waypoint needs minutes to compile a Go module.
+pub(crate) const BLOCK_TIMEOUT: Duration = HANG_TIMEOUT.saturating_mul(4);
 
 /// The exit status of `timeout` when it has ended its command.
 const TIMED_OUT: i32 = 124;
@@ -46,24 +51,29 @@ impl<'a> Terminal<'a> {
 
     /// Returns the standard output of a script that must succeed.
     pub(crate) fn run(&self, script: &str) -> Result<String> {
+        self.run_with_timeout(script, BLOCK_TIMEOUT)
+    }
+
+    pub(crate) fn run_with_timeout(&self, script: &str, timeout: Duration) -> Result<String> {
         self.run_under(
             &[E2E, "--lab", self.lab.name(), "exec", "external", "--"],
             script,
+            timeout,
         )
     }
 
     /// Like [`Self::run`], outside the lab, whose name is in `LAB`.
     pub(crate) fn run_on_host(&self, script: &str) -> Result<String> {
-        self.run_under(&[], script)
+        self.run_under(&[], script, BLOCK_TIMEOUT)
     }
 
-    fn run_under(&self, launcher: &[&str], script: &str) -> Result<String> {
+    fn run_under(&self, launcher: &[&str], script: &str, timeout: Duration) -> Result<String> {
         // A background process would keep a pipe open.
         let stdout = NamedTempFile::new()?;
         let stderr = NamedTempFile::new()?;
         let state = self.lab.state();
         let status = Command::new("timeout")
-            .arg(HANG_TIMEOUT.as_secs().to_string())
+            .arg(timeout.as_secs().to_string())
             .args(launcher)
             .args(["bash", "-euc", &[PRELUDE, script].concat()])
             .current_dir(self.directory())
