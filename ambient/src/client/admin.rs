@@ -239,10 +239,11 @@ mod tests {
                 "{error}"
             );
         }
-        let closed = TcpListener::bind("127.0.0.1:0")
-            .unwrap()
-            .local_addr()
-            .unwrap();
+
+        // Bound but not listening, so that no other test can get the port.
+        let reserved = tokio::net::TcpSocket::new_v4().unwrap();
+        reserved.bind(([127, 0, 0, 1], 0).into()).unwrap();
+        let closed = reserved.local_addr().unwrap();
         assert!(
             query(&closed.to_string(), AdminRequest::Get("/"))
                 .unwrap_err()

@@ -13,7 +13,7 @@ use parking_lot::Mutex;
 use proto::auth::authorization_server::{Authorization, AuthorizationServer};
 use proto::auth::check_response::HttpResponse;
 use proto::{auth, waypoint as wire};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use tokio_stream::wrappers::TcpListenerStream;
 use wire::authorizer::Protocol;
 
@@ -300,9 +300,9 @@ async fn a_failed_check_denies_the_request_unless_fail_open_is_set() {
         .await;
 
     // The authorizer's service does not exist, or refuses connections.
-    let listener = TcpListener::bind(("127.0.0.4", 0)).await.unwrap();
-    let closed = listener.local_addr().unwrap();
-    drop(listener);
+    let reserved = TcpSocket::new_v4().unwrap();
+    reserved.bind(([127, 0, 0, 4], 0).into()).unwrap();
+    let closed = reserved.local_addr().unwrap();
     for (address, expected) in [
         (None, "unknown service judge.shop"),
         (Some(closed), "cannot connect"),

@@ -26,7 +26,7 @@ use identity::testing::TestCa;
 use identity::{FixedCertificates, WorkloadCertificate};
 use spiffe::SpiffeId;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWrite, AsyncWriteExt as _};
-use tokio::net::{TcpListener, TcpStream};
+use tokio::net::{TcpListener, TcpSocket, TcpStream};
 use tokio::sync::{mpsc, watch};
 use tokio::task::JoinHandle;
 
@@ -84,6 +84,15 @@ pub async fn listen() -> (TcpListener, SocketAddr) {
     let listener = TcpListener::bind("127.0.0.1:0").await.unwrap();
     let address = listener.local_addr().unwrap();
     (listener, address)
+}
+
+/// An address that refuses connections while nothing listens on it. The socket keeps other tests from getting its port.
+pub fn reserve_port() -> (TcpSocket, SocketAddr) {
+    let socket = TcpSocket::new_v4().unwrap();
+    socket.set_reuseaddr(true).unwrap();
+    socket.bind(([127, 0, 0, 1], 0).into()).unwrap();
+    let address = socket.local_addr().unwrap();
+    (socket, address)
 }
 
 /// Two connected sockets.
@@ -184,7 +193,9 @@ pub struct ServerSide {
     /// The peer and error of each malformed request.
     pub malformed: mpsc::UnboundedReceiver<(SpiffeId, String)>,
     pub ended: mpsc::UnboundedReceiver<Result<(), ServeError>>,
+    /// After it is aborted, the address refuses connections.
     pub accept_task: JoinHandle<()>,
+    _reserved: TcpSocket,
 }
 
 impl Mesh {
@@ -262,7 +273,8 @@ impl From<&str> for Target {
 
 impl ServerSide {
     pub async fn start(config: Config, certificate: Arc<WorkloadCertificate>) -> Self {
-        let (listener, address) = listen().await;
+        let (reserved, address) = reserve_port();
+        let listener = TcpListener::bind(address).await.unwrap();
         let (drain, draining) = watch::channel(false);
         let (outcomes_tx, outcomes) = mpsc::unbounded_channel();
         let (requests_tx, requests) = mpsc::unbounded_channel();
@@ -302,6 +314,7 @@ impl ServerSide {
             malformed,
             ended,
             accept_task,
+            _reserved: reserved,
         }
     }
 }

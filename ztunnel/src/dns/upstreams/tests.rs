@@ -125,13 +125,10 @@ fn tail(response: Vec<u8>) -> Vec<u8> {
     response[query().bytes().len()..].to_vec()
 }
 
-/// An address without a listener, for which the kernel returns port unreachable.
-async fn closed_port() -> SocketAddr {
-    UdpSocket::bind("127.0.0.1:0")
-        .await
-        .unwrap()
-        .local_addr()
-        .unwrap()
+/// An address without a listener, for which the kernel returns port unreachable. The port is below the ephemeral range,
+/// so no other test can get it.
+fn closed_port(port: u8) -> SocketAddr {
+    ([127, 0, 0, 1], u16::from(port)).into()
 }
 
 #[tokio::test]
@@ -175,10 +172,7 @@ async fn an_unresponsive_server_is_demoted_after_one_timeout() {
 async fn a_closed_port_fails_over_at_once() {
     let healthy = server(Behavior::Respond(0, b"here".to_vec())).await;
     // Waiting for the first two would leave no time for the third.
-    let upstreams = upstreams(
-        &[closed_port().await, closed_port().await, healthy.address],
-        1,
-    );
+    let upstreams = upstreams(&[closed_port(1), closed_port(2), healthy.address], 1);
     assert_eq!(
         tail(forward(&upstreams, Transport::Udp).await.unwrap()),
         b"here"
@@ -194,7 +188,7 @@ async fn an_error_rcode_is_returned_only_if_no_server_does_better() {
         assert_eq!(tail(forward(&both, Transport::Udp).await.unwrap()), b"none");
         let alone = upstreams(&[failing.address], 2);
         assert_eq!(tail(forward(&alone, Transport::Udp).await.unwrap()), b"no");
-        let with_silent = upstreams(&[failing.address, closed_port().await], 2);
+        let with_silent = upstreams(&[failing.address, closed_port(1)], 2);
         assert_eq!(
             tail(forward(&with_silent, Transport::Udp).await.unwrap()),
             b"no"
@@ -228,7 +222,7 @@ async fn rotate_queries_the_servers_round_robin() {
 #[tokio::test]
 async fn the_error_lists_each_server_and_its_failure() {
     let silent = server(Behavior::Ignore).await;
-    let closed = closed_port().await;
+    let closed = closed_port(1);
     let error = forward_past_timeout(&silent, &upstreams(&[silent.address, closed], 1))
         .await
         .unwrap_err()

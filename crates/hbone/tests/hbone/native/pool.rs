@@ -5,7 +5,9 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use super::common::{Mesh, ServerSide, advance, config, echo, id, listen, raw, soon, until};
+use super::common::{
+    Mesh, ServerSide, advance, config, echo, id, listen, raw, reserve_port, soon, until,
+};
 use futures_util::future::join_all;
 use hbone::wire::ConnectRequest;
 use hbone::{Config, OpenError, Pool, RelayEnd, Stream, TunnelFault};
@@ -96,8 +98,7 @@ async fn concurrent_opens_make_one_tunnel() {
 #[tokio::test]
 async fn concurrent_opens_share_a_failure() {
     let mut mesh = Mesh::new().await;
-    let (listener, address) = listen().await;
-    drop(listener);
+    let (_reserved, address) = reserve_port();
     mesh.key = super::common::key(address);
     let opened = soon(join_all((0..60).map(|_| mesh.open("10.0.0.1:80")))).await;
     assert!(
@@ -165,7 +166,7 @@ async fn a_failed_spare_tunnel_fails_no_stream() {
     let mesh = Mesh::new().await;
     let target = echo().await;
     let mut streams = vec![soon(mesh.open(target)).await.unwrap()];
-    let closed_port = "127.0.0.1:1".parse().unwrap();
+    let (_reserved, closed_port) = reserve_port();
     *mesh.dial.redirect_to.lock().unwrap() = Some(closed_port);
     while streams.len() < 100 {
         streams.push(soon(mesh.open(target)).await.unwrap());

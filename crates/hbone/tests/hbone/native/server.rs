@@ -4,7 +4,9 @@
 use std::sync::Arc;
 use std::time::Duration;
 
-use super::common::{Mesh, ServerSide, advance, config, echo, id, key, listen, raw, soon, until};
+use super::common::{
+    Mesh, ServerSide, advance, config, echo, id, key, listen, raw, reserve_port, soon, until,
+};
 use hbone::wire::{Baggage, ConnectRequest, Forwarded, TraceParent, WorkloadKind};
 use hbone::{Config, OpenError, Pool, RelayEnd, ServeError, TunnelFault};
 use identity::FixedCertificates;
@@ -205,8 +207,7 @@ async fn the_handshake_with_a_silent_server_times_out() {
 #[tokio::test]
 async fn a_closed_port_and_a_connect_timeout_are_distinct_errors() {
     let mut mesh = Mesh::new().await;
-    let (listener, address) = listen().await;
-    drop(listener);
+    let (_reserved, address) = reserve_port();
     mesh.key = key(address);
     match soon(mesh.open("10.0.0.1:80")).await {
         Err(OpenError::Dial { source, .. }) => {
