@@ -11,6 +11,7 @@ pub mod deploy;
 mod input;
 mod key;
 mod labels;
+mod one_kind;
 
 use std::collections::BTreeSet;
 use std::io::Write as _;
@@ -23,6 +24,7 @@ use serde_json::{Map, Value, json};
 pub use self::input::{Input, keys};
 pub use self::key::{Key, StoredKind};
 pub use self::labels::Labels;
+pub(crate) use self::one_kind::read_kind;
 use crate::kubernetes::random_uid;
 use crate::topology::{Cluster, Layout, Node};
 

@@ -169,13 +169,8 @@ fn get(state: &StateDir, path: &str) -> Result<Value> {
         let roots = std::fs::read_to_string(state.root_certificates()).context(name.to_owned())?;
         return Ok(json!({"metadata": {"name": name}, "data": {"root-cert.pem": roots}}));
     }
-    let (objects, _problems) = runtime()?.block_on(manifests::read_all(&state.manifests()))?;
-    items.extend(
-        objects
-            .iter()
-            .filter(|object| object.kind() == kind)
-            .map(last_good::document),
-    );
+    let objects = runtime()?.block_on(manifests::read_kind(&state.manifests(), kind))?;
+    items.extend(objects.iter().map(last_good::document));
     items.retain(|item| {
         namespace.is_none_or(|namespace| item["metadata"]["namespace"] == namespace)
     });
