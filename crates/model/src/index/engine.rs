@@ -15,6 +15,7 @@ mod labels;
 mod links;
 mod readers;
 mod scopes;
+mod sorted_map;
 mod table;
 mod tracking;
 

@@ -2,26 +2,27 @@
 //! A many-to-many index whose reads are recorded, such as policies by their targets.
 
 use std::borrow::Borrow;
-use std::collections::{BTreeMap, BTreeSet};
+use std::collections::BTreeSet;
 use std::hash::Hash;
 
 use super::Work;
+use super::sorted_map::SortedMap;
 use super::tracking::{ALL, Part, Tracker};
 
 /// The values that each key has, such as the names of the objects that refer to it.
 #[derive(Debug)]
 pub(crate) struct Links<K, V> {
-    values: BTreeMap<K, BTreeSet<V>>,
+    values: SortedMap<K, BTreeSet<V>>,
     /// Each list is sorted.
-    keys: BTreeMap<V, Box<[K]>>,
+    keys: SortedMap<V, Box<[K]>>,
     tracker: Tracker,
 }
 
 impl<K, V> Default for Links<K, V> {
     fn default() -> Self {
         Self {
-            values: BTreeMap::new(),
-            keys: BTreeMap::new(),
+            values: SortedMap::new(),
+            keys: SortedMap::new(),
             tracker: Tracker::default(),
         }
     }
@@ -99,11 +100,14 @@ impl<K: Ord + Hash + Clone, V: Ord + Clone> Links<K, V> {
     }
 
     fn link(&mut self, key: &K, value: &V, work: &mut Work) {
-        let values = self.values.entry(key.clone()).or_default();
-        if values.is_empty() {
+        if let Some(values) = self.values.get_mut(key) {
+            values.insert(value.clone());
+        } else {
+            let mut values = BTreeSet::new();
+            values.insert(value.clone());
+            self.values.insert(key.clone(), values);
             self.tracker.write(Part::Presence(key), work);
         }
-        values.insert(value.clone());
         self.tracker.write(Part::Key(key), work);
         self.tracker.write(ALL, work);
     }

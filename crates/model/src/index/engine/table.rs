@@ -8,20 +8,21 @@ use std::hash::Hash;
 use std::sync::Arc;
 
 use super::Work;
+use super::sorted_map::SortedMap;
 use super::tracking::{ALL, Part, Tracker};
 use crate::object::NamespacedName;
 
 /// A sorted map. A lookup depends on its key, whether that exists or not, and an iteration on all that it may return.
 #[derive(Debug)]
 pub(crate) struct Table<K, V> {
-    entries: BTreeMap<K, V>,
+    entries: SortedMap<K, V>,
     tracker: Tracker,
 }
 
 impl<K, V> Default for Table<K, V> {
     fn default() -> Self {
         Self {
-            entries: BTreeMap::new(),
+            entries: SortedMap::new(),
             tracker: Tracker::default(),
         }
     }
@@ -111,7 +112,7 @@ impl<V> Table<NamespacedName, V> {
         self.tracker.read(Part::Group(namespace));
 
         let first = NamespacedName::new(namespace, Arc::default());
-        let rest = self.entries.range(&first..);
+        let rest = self.entries.range_from(&first);
         rest.take_while(move |(name, _)| name.namespace == first.namespace)
     }
 }
