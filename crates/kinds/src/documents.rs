@@ -133,7 +133,9 @@ fn normalize_scalars<T: DeserializeOwned + Serialize>(raw: &mut Value, node: &No
         }
     }
     if let Ok(typed) = decode::<T>(node) {
-        normalize(raw, &serde_json::to_value(typed).unwrap_or_default());
+        // `to_value` would compile a second serializer for every kind.
+        let json = serde_json::to_vec(&typed).unwrap_or_default();
+        normalize(raw, &serde_json::from_slice(&json).unwrap_or_default());
     }
 }
 

@@ -3,6 +3,7 @@
 //!
 //! As in Kubernetes, a field whose value is `null` counts as absent.
 
+use std::borrow::Cow;
 use std::cell::RefCell;
 use std::fmt;
 
@@ -40,12 +41,11 @@ impl DecodeError {
         }
     }
 
-    fn with_parent(mut self, step: Step, line: u32) -> Self {
+    fn add_parent(&mut self, position: Position<'_>, line: u32) {
         if self.line == 0 {
             self.line = line;
         }
-        self.path.insert(0, step);
-        self
+        self.path.insert(0, position.into());
     }
 
     /// The field path, as in `spec.rules[0].from`; None if the error concerns the whole object.
@@ -137,19 +137,85 @@ struct NodeDeserializer<'a, 'i> {
     ignored: &'a RefCell<Vec<IgnoredField>>,
 }
 
-impl NodeDeserializer<'_, '_> {
-    /// Decodes a child node; `step` is its position in the parent.
+/// The generic methods are compiled for each of several hundred types, so they leave all that they can to the others.
+impl<'a, 'i> NodeDeserializer<'a, 'i> {
+    /// Decodes a child node.
     fn child<'de, T: DeserializeSeed<'de>>(
         self,
         seed: T,
-        step: impl Fn() -> Step,
+        position: Position<'_>,
     ) -> Result<T::Value, DecodeError> {
-        let before = self.ignored.borrow().len();
-        let decoded = seed.deserialize(self);
-        for ignored in &mut self.ignored.borrow_mut()[before..] {
-            ignored.path.insert(0, step());
+        let ignored_before = self.ignored_count();
+        let mut decoded = seed.deserialize(self);
+        self.locate_ignored(ignored_before, position);
+        if let Err(error) = &mut decoded {
+            error.add_parent(position, self.node.line);
         }
-        decoded.map_err(|error| error.with_parent(step(), self.node.line))
+        decoded
+    }
+
+    fn ignored_count(self) -> usize {
+        self.ignored.borrow().len()
+    }
+
+    fn locate_ignored(self, first: usize, position: Position<'_>) {
+        for ignored in &mut self.ignored.borrow_mut()[first..] {
+            ignored.path.insert(0, position.into());
+        }
+    }
+
+    fn items(self, items: &'a [Node<'i>]) -> Items<'a, 'i> {
+        Items {
+            items: items.iter().enumerate(),
+            ignored: self.ignored,
+        }
+    }
+
+    fn entries(self, entries: &'a [(Cow<'i, str>, Node<'i>)]) -> Entries<'a, 'i> {
+        Entries {
+            entries: entries.iter(),
+            value: None,
+            ignored: self.ignored,
+        }
+    }
+
+    /// The fields of a struct. `[]` is a common spelling of `{}`.
+    fn fields(self) -> Option<Entries<'a, 'i>> {
+        match &self.node.value {
+            Value::Mapping(entries) => Some(self.entries(entries)),
+            Value::Sequence(items) if items.is_empty() => Some(self.entries(&[])),
+            _ => None,
+        }
+    }
+
+    fn wrong_type(self, expected: &dyn de::Expected) -> DecodeError {
+        let found = match &self.node.value {
+            Value::Null => de::Unexpected::Unit,
+            Value::Bool(value) => de::Unexpected::Bool(*value),
+            Value::Integer(value) => de::Unexpected::Signed(*value),
+            Value::Unsigned(value) => de::Unexpected::Unsigned(*value),
+            Value::Float(value) => de::Unexpected::Float(*value),
+            Value::Text(text) | Value::Ambiguous(text) => de::Unexpected::Str(text),
+            Value::Sequence(_) => de::Unexpected::Seq,
+            Value::Mapping(_) => de::Unexpected::Map,
+        };
+        de::Error::invalid_type(found, expected)
+    }
+}
+
+/// Where a node is in its parent. Unlike a [`Step`], it needs no allocation.
+#[derive(Clone, Copy)]
+enum Position<'a> {
+    Field(&'a str),
+    Index(usize),
+}
+
+impl From<Position<'_>> for Step {
+    fn from(position: Position<'_>) -> Self {
+        match position {
+            Position::Field(name) => Self::Field(name.to_owned()),
+            Position::Index(index) => Self::Index(index),
+        }
     }
 }
 
@@ -184,15 +250,27 @@ impl<'de> de::Deserializer<'de> for NodeDeserializer<'_, '_> {
             Value::Unsigned(value) => visitor.visit_u64(*value),
             Value::Float(value) => visitor.visit_f64(*value),
             Value::Text(text) | Value::Ambiguous(text) => visitor.visit_str(text),
-            Value::Sequence(items) => visitor.visit_seq(Items {
-                items: items.iter().enumerate(),
-                ignored: self.ignored,
-            }),
-            Value::Mapping(entries) => visitor.visit_map(Entries {
-                entries: entries.iter(),
-                value: None,
-                ignored: self.ignored,
-            }),
+            Value::Sequence(items) => visitor.visit_seq(self.items(items)),
+            Value::Mapping(entries) => visitor.visit_map(self.entries(entries)),
+        }
+    }
+
+    fn deserialize_struct<V: Visitor<'de>>(
+        self,
+        _: &'static str,
+        _: &'static [&'static str],
+        visitor: V,
+    ) -> Result<V::Value, DecodeError> {
+        match self.fields() {
+            Some(fields) => visitor.visit_map(fields),
+            None => Err(self.wrong_type(&visitor)),
+        }
+    }
+
+    fn deserialize_seq<V: Visitor<'de>>(self, visitor: V) -> Result<V::Value, DecodeError> {
+        match &self.node.value {
+            Value::Sequence(items) => visitor.visit_seq(self.items(items)),
+            _ => Err(self.wrong_type(&visitor)),
         }
     }
 
@@ -236,7 +314,7 @@ impl<'de> de::Deserializer<'de> for NodeDeserializer<'_, '_> {
 
     forward_to_deserialize_any! {
         i8 i16 i128 u8 u128 f32 f64 char str string bytes byte_buf
-        unit unit_struct seq tuple tuple_struct map struct identifier
+        unit unit_struct tuple tuple_struct map identifier
     }
 }
 
@@ -257,7 +335,7 @@ impl<'de> de::SeqAccess<'de> for Items<'_, '_> {
         };
         let ignored = self.ignored;
         let item = NodeDeserializer { node, ignored };
-        item.child(seed, || Step::Index(index)).map(Some)
+        item.child(seed, Position::Index(index)).map(Some)
     }
 
     fn size_hint(&self) -> Option<usize> {
@@ -266,9 +344,18 @@ impl<'de> de::SeqAccess<'de> for Items<'_, '_> {
 }
 
 struct Entries<'a, 'i> {
-    entries: std::slice::Iter<'a, (std::borrow::Cow<'i, str>, Node<'i>)>,
+    entries: std::slice::Iter<'a, (Cow<'i, str>, Node<'i>)>,
     value: Option<(&'a str, &'a Node<'i>)>,
     ignored: &'a RefCell<Vec<IgnoredField>>,
+}
+
+impl<'a, 'i> Entries<'a, 'i> {
+    /// Moves to the next entry that is not null.
+    fn advance(&mut self) -> Option<(&'a str, &'a Node<'i>)> {
+        let (key, node) = self.entries.find(|(_, node)| !node.is_null())?;
+        self.value = Some((key, node));
+        self.value
+    }
 }
 
 impl<'de> de::MapAccess<'de> for Entries<'_, '_> {
@@ -278,13 +365,16 @@ impl<'de> de::MapAccess<'de> for Entries<'_, '_> {
         &mut self,
         seed: K,
     ) -> Result<Option<K::Value>, DecodeError> {
-        let Some((key, node)) = self.entries.find(|(_, node)| !node.is_null()) else {
+        let Some((key, node)) = self.advance() else {
             return Ok(None);
         };
-        self.value = Some((key, node));
-        seed.deserialize(KeyDeserializer { key })
-            .map(Some)
-            .map_err(|error| error.with_parent(Step::Field(key.to_string()), node.line))
+        match seed.deserialize(KeyDeserializer { key }) {
+            Ok(decoded) => Ok(Some(decoded)),
+            Err(mut error) => {
+                error.add_parent(Position::Field(key), node.line);
+                Err(error)
+            }
+        }
     }
 
     fn next_value_seed<V: DeserializeSeed<'de>>(
@@ -296,7 +386,7 @@ impl<'de> de::MapAccess<'de> for Entries<'_, '_> {
             .take()
             .expect("broken invariant: a value is requested after its key");
         let ignored = self.ignored;
-        NodeDeserializer { node, ignored }.child(seed, || Step::Field(key.to_owned()))
+        NodeDeserializer { node, ignored }.child(seed, Position::Field(key))
     }
 }
 

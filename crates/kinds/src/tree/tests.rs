@@ -16,6 +16,21 @@ fn yaml(text: &str) -> Result<serde_json::Value, SyntaxError> {
 }
 
 #[test]
+fn a_list_is_not_read_as_the_fields_of_a_struct() {
+    #[derive(Debug, PartialEq, serde::Deserialize)]
+    struct Port {
+        number: Option<u16>,
+    }
+    let port = |text| decode::<Port>(&from_yaml(text).unwrap()[0]).map_err(|error| error.reason);
+
+    assert_eq!(port("[]"), Ok(Port { number: None }));
+    assert_eq!(
+        port("[80]").unwrap_err(),
+        "expected struct Port, found sequence"
+    );
+}
+
+#[test]
 fn plain_scalars_are_resolved() {
     for (text, expected) in [
         ("80", serde_json::json!(80)),
