@@ -3,5 +3,6 @@
 //! and environment ([`container_view`]), and the start of a process with only its granted capabilities ([`launch`]).
 
 pub(crate) mod container_view;
+pub(crate) mod file_access;
 pub(crate) mod launch;
 pub(crate) mod namespaces;

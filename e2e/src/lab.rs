@@ -161,6 +161,11 @@ fn set_up_and_run(options: &LabOptions) -> Result<()> {
         .context("/proc/self is not a pid")?;
     let started = process_start_time(pid).context("cannot read the start time of this process")?;
 
+    let executable = std::env::current_exe().context("cannot find the current executable")?;
+    for path in [&executable, &options.bin_dir] {
+        crate::isolation::file_access::join_groups_for(path)?;
+    }
+
     let state = StateDir::at(options.state.clone())?;
     let _lock = state.lock()?;
     state.create(options.layout)?;
@@ -201,7 +206,7 @@ fn set_up_and_run(options: &LabOptions) -> Result<()> {
         name: options.lab.clone(),
         pid,
         started,
-        executable: std::env::current_exe().context("cannot find the current executable")?,
+        executable,
         bin_dir: options.bin_dir.clone(),
         layout: options.layout,
         disks: options.disks,

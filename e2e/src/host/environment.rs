@@ -2,6 +2,7 @@
 //! The environment variables that the lab reads, and the directories derived from them.
 
 use std::collections::BTreeMap;
+use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result, bail};
@@ -127,11 +128,13 @@ impl Environment {
     /// The root of all labs' state: `$XDG_RUNTIME_DIR/culvert`, else a per-user directory in the temporary directory.
     /// The path is short because it contains Unix sockets.
     pub(crate) fn state_root(&self) -> Result<PathBuf> {
-        let root = match self
-            .value("XDG_RUNTIME_DIR")
-            .map(Path::new)
-            .filter(|path| path.is_dir())
-        {
+        // `sudo --preserve-env` passes on another user's directory, which the lab's daemons could not enter.
+        let is_ours = |path: &&Path| {
+            path.metadata().is_ok_and(|directory| {
+                directory.is_dir() && directory.uid() == nix::unistd::getuid().as_raw()
+            })
+        };
+        let root = match self.value("XDG_RUNTIME_DIR").map(Path::new).filter(is_ours) {
             Some(runtime) => runtime.join("culvert"),
             None => std::env::temp_dir().join(format!("culvert-{}", nix::unistd::getuid())),
         };
@@ -142,7 +145,6 @@ impl Environment {
 
 /// Creates a directory with mode 0700. Fails if it belongs to another user.
 pub(crate) fn private_directory(path: &Path) -> Result<()> {
-    use std::os::unix::fs::{DirBuilderExt as _, MetadataExt as _};
     let created = std::fs::DirBuilder::new()
         .recursive(true)
         .mode(0o700)
