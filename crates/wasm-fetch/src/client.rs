@@ -16,13 +16,15 @@ const MAX_REDIRECTS: usize = 10;
 /// The delay before the second attempt. It doubles after each.
 const FIRST_RETRY_DELAY: Duration = Duration::from_millis(250);
 
-pub(crate) struct Client {
-    pub(crate) http: http_client::Client,
+/// An HTTP client that follows redirects.
+pub struct Client {
+    pub http: http_client::Client,
     attempts: u32,
 }
 
 impl Client {
-    pub(crate) fn new(connector: Connector, attempts: u32) -> Self {
+    /// `attempts` is how often a GET is sent while it fails for a transient reason.
+    pub fn new(connector: Connector, attempts: u32) -> Self {
         let http = http_client::Client {
             connector,
             max_redirects: MAX_REDIRECTS,

@@ -29,11 +29,12 @@ use proto::waypoint as wire;
 
 pub use self::cache::Module;
 use self::cache::{Cache, Key};
-use self::client::{Client, body_of};
+pub use self::client::Client;
+use self::client::body_of;
 pub use self::content::sha256;
 pub use self::error::FetchError;
-pub use self::registry::Credentials;
-use self::registry::{Pull, Reference};
+use self::registry::Pull;
+pub use self::registry::{Credentials, Login, Reference};
 
 /// The settings of a [`Fetcher`].
 pub struct Config {

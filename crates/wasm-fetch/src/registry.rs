@@ -4,15 +4,16 @@
 //! Credentials go only to the registry and to the token service that it names. Everything that is addressed by a digest is
 //! verified against it.
 
+mod login;
 mod reference;
 
 use bytes::Bytes;
-use http::header::WWW_AUTHENTICATE;
 use http::{HeaderValue, StatusCode, Uri};
-use http_client::{Error, Get, Response, url};
+use http_client::{Error, Get, url};
 use serde::Deserialize;
 
-pub(crate) use self::reference::Reference;
+pub use self::login::{Credentials, Login};
+pub use self::reference::Reference;
 use self::reference::parse_digest;
 use crate::client::{Client, body_of, invalid_response};
 use crate::content::{self, check_digest};
@@ -32,19 +33,6 @@ const MODULE_TYPES: [&str; 3] = [
 
 /// The largest manifest or token response.
 const MAX_DOCUMENT_BYTES: usize = 1 << 20;
-
-/// A pull secret's entry for one registry.
-#[derive(Clone, PartialEq, Eq)]
-pub enum Credentials {
-    Password {
-        username: String,
-        password: String,
-    },
-    /// A bearer token for the registry itself.
-    Token(String),
-    /// Docker's `identitytoken`: an OAuth 2 refresh token for the token service.
-    RefreshToken(String),
-}
 
 #[derive(Deserialize)]
 struct Manifest {
@@ -67,18 +55,6 @@ struct Descriptor {
 struct Platform {
     os: String,
     architecture: String,
-}
-
-struct TokenService {
-    realm: Uri,
-    /// The scope and the service, URL-encoded.
-    parameters: String,
-}
-
-#[derive(Deserialize)]
-struct TokenResponse {
-    token: Option<String>,
-    access_token: Option<String>,
 }
 
 /// An image whose manifest has been read.
@@ -209,79 +185,17 @@ impl<'a> Pull<'a> {
         if response.status != StatusCode::UNAUTHORIZED || !url::same_origin(&response.url, url) {
             return body_of(response);
         }
-        self.authorization = self.authenticate(&response).await?;
+        let login = Login {
+            client: self.client,
+            base: &self.base,
+            scope: format!("repository:{}:pull", self.reference.repository),
+            credentials: self.credentials,
+        };
+        self.authorization = login.answer(&response.headers).await?;
         match &self.authorization {
             Some(header) => body_of(self.client.get(get(Some(header))).await?),
             None => body_of(response),
         }
-    }
-
-    /// The answer to the challenge in a 401 response, if there is one.
-    async fn authenticate(&self, response: &Response) -> Result<Option<HeaderValue>, FetchError> {
-        let bearer = |token: &str| url::sensitive(&format!("Bearer {token}"));
-        let basic = match self.credentials {
-            Some(Credentials::Token(token)) => return Ok(bearer(token)),
-            Some(Credentials::Password { username, password }) => {
-                url::basic(&format!("{username}:{password}"))
-            }
-            Some(Credentials::RefreshToken(_)) | None => None,
-        };
-        let Some(TokenService {
-            realm: url,
-            parameters,
-        }) = self.token_service(response)?
-        else {
-            return Ok(basic);
-        };
-
-        let answer = if let Some(Credentials::RefreshToken(token)) = self.credentials {
-            let form = form_urlencoded::Serializer::for_suffix(parameters, 0)
-                .extend_pairs([
-                    ("grant_type", "refresh_token"),
-                    ("client_id", "culvert"),
-                    ("refresh_token", token),
-                ])
-                .finish();
-            self.client.post_form(&url, form, MAX_DOCUMENT_BYTES).await
-        } else {
-            let separator = if url.query().is_some() { '&' } else { '?' };
-            let url = parse(&format!("{url}{separator}{parameters}"))?;
-            self.client.get(document(&url, basic.as_ref())).await
-        };
-        let body = body_of(answer.map_err(|error| oversized(error, &url))?)?;
-        let tokens = serde_json::from_slice::<TokenResponse>(&body).ok();
-        let token = tokens.and_then(|tokens| {
-            let token = tokens.token.filter(|token| !token.is_empty());
-            token.or(tokens.access_token)
-        });
-        let header = token.and_then(|token| bearer(&token));
-        let header = header.ok_or_else(|| invalid_response(&url, "no valid token"))?;
-        Ok(Some(header))
-    }
-
-    /// Where to request a token, if the response has a bearer challenge.
-    fn token_service(&self, response: &Response) -> Result<Option<TokenService>, FetchError> {
-        let headers = response.headers.get_all(WWW_AUTHENTICATE).iter();
-        let challenge = headers
-            .filter_map(|header| http_auth::parse_challenges(header.to_str().ok()?).ok())
-            .flatten()
-            .find(|challenge| challenge.scheme.eq_ignore_ascii_case("bearer"));
-        let Some(challenge) = challenge else {
-            return Ok(None);
-        };
-        let parameter = |wanted: &str| {
-            let mut parameters = challenge.params.iter();
-            let found = parameters.find(|(name, _)| name.eq_ignore_ascii_case(wanted));
-            found.map(|(_, value)| value.to_unescaped())
-        };
-        let realm = parameter("realm").unwrap_or_default();
-        let realm = self.client.http.follow(&self.base, &realm)?;
-        let scope = format!("repository:{}:pull", self.reference.repository);
-        let parameters = form_urlencoded::Serializer::new(String::new())
-            .append_pair("scope", &scope)
-            .extend_pairs(parameter("service").map(|service| ("service", service)))
-            .finish();
-        Ok(Some(TokenService { realm, parameters }))
     }
 }
 

@@ -7,17 +7,20 @@ use crate::error::FetchError;
 
 const DOCKER_HUB: &str = "index.docker.io";
 
+/// The parts of an image's name.
 #[derive(Debug, PartialEq, Eq)]
-pub(crate) struct Reference {
-    pub(crate) registry: String,
-    pub(crate) repository: String,
-    pub(crate) tag: String,
+pub struct Reference {
+    pub registry: String,
+    pub repository: String,
+    pub tag: String,
     /// Hexadecimal. It takes precedence over the tag.
-    pub(crate) sha256: Option<String>,
+    pub sha256: Option<String>,
 }
 
 impl Reference {
-    pub(crate) fn parse(text: &str) -> Result<Self, FetchError> {
+    /// # Errors
+    /// If a part is not valid.
+    pub fn parse(text: &str) -> Result<Self, FetchError> {
         let invalid = FetchError::InvalidUrl;
         let (name, sha256) = match text.split_once('@') {
             Some((name, digest)) => {
