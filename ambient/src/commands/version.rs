@@ -99,21 +99,7 @@ pub(super) fn report(all: &[Component], format: Format, errors: &mut Vec<Error>)
 fn version(component: &Component) -> Result<String, Error> {
     let version = match &component.program {
         Program::Proxy(proxy) if proxy.kind == ProxyKind::Ztunnel => {
-            let build = proxy.admin().json::<ztunnel::State>(CONFIG_DUMP)?.version;
-            let modified = if build.build_status == "Modified" {
-                ", modified"
-            } else {
-                ""
-            };
-            let module = if build.crypto_provider.contains("FIPS") {
-                format!(", {}", build.crypto_provider)
-            } else {
-                String::new()
-            };
-            format!(
-                "{} (commit {:.12}{modified}){module}",
-                build.version, build.git_revision
-            )
+            ztunnel_version(&proxy.admin().json::<ztunnel::State>(CONFIG_DUMP)?.version)
         }
         Program::Proxy(proxy) => proxy.admin().json::<waypoint::State>(CONFIG_DUMP)?.version,
         Program::Other(port) => match port.text(AdminRequest::Get("/build")) {
@@ -126,4 +112,43 @@ fn version(component: &Component) -> Result<String, Error> {
     } else {
         version
     })
+}
+
+/// The line that the other programs report, from the fields of a config dump.
+fn ztunnel_version(build: &ztunnel::Version) -> String {
+    let modified = if build.build_status == "Modified" {
+        ", modified"
+    } else {
+        ""
+    };
+    let version = format!(
+        "{} (commit {:.12}{modified})",
+        build.version, build.git_revision
+    );
+
+    let mut parts = vec![version.as_str()];
+    if build.crypto_provider.contains("FIPS") {
+        parts.push(&build.crypto_provider);
+    }
+    if build.build_profile == "debug" {
+        parts.push(ops::version::EVALUATION);
+    }
+    parts.join(", ")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::json::typed;
+
+    #[test]
+    fn only_an_unoptimized_ztunnel_is_an_evaluation_build() {
+        let line = |profile| {
+            ztunnel_version(&typed(
+                json!({"version": "1.0.0", "gitRevision": "abc", "buildProfile": profile}),
+            ))
+        };
+        assert_eq!(line("release"), "1.0.0 (commit abc)");
+        assert_eq!(line("debug"), "1.0.0 (commit abc), evaluation build");
+    }
 }

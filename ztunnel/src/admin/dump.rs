@@ -122,10 +122,10 @@ pub(super) fn config_dump(admin: &AdminState) -> AdminResponse {
 }
 
 fn version(admin: &AdminState) -> Version {
-    let profile = if cfg!(debug_assertions) {
-        "debug"
-    } else {
+    let profile = if ops::version::IS_OPTIMIZED {
         "release"
+    } else {
+        "debug"
     };
     Version {
         version: env!("CARGO_PKG_VERSION").to_owned(),

@@ -10,6 +10,9 @@ use crate::kubernetes::{Controller, Gateway, Metadata};
 
 const INGRESS_CLASS: &str = "istio";
 
+/// What `scripts/cluster` puts into the tag of unoptimized images.
+const EVALUATION_TAG: &str = "-evaluation.";
+
 /// A component of the install, and the API path of its object.
 pub(crate) struct Component {
     category: &'static str,
@@ -128,7 +131,20 @@ fn deployment(category: &str, object: &Controller) -> Vec<Finding> {
         "{ready} of {desired} replicas are ready ({})",
         images(object)
     );
-    vec![Finding::new(category, readiness(ready, desired), message)]
+    let mut findings = vec![Finding::new(category, readiness(ready, desired), message)];
+
+    // All images of an install have one tag, so only the control plane reports it.
+    let is_evaluation = |image: &str| {
+        let name = image.rsplit('/').next().unwrap_or_default();
+        name.contains(EVALUATION_TAG)
+    };
+    let mut containers = object.spec.template.spec.containers.iter();
+    if containers.any(|container| is_evaluation(&container.image)) {
+        let message =
+            "this is an evaluation build, which is slow; `scripts/cluster --optimized` replaces it";
+        findings.push(Finding::new(category, Level::Warning, message.to_owned()));
+    }
+    findings
 }
 
 fn daemon_set(category: &str, object: &Controller) -> Vec<Finding> {
@@ -257,6 +273,24 @@ mod tests {
             Err("forbidden"),
             &[(Level::Warning, &message)],
         );
+    }
+
+    #[test]
+    fn the_tag_of_an_evaluation_build_gets_a_warning() {
+        let levels = |image| {
+            let template = json!({"spec": {"containers": [{"image": image}]}});
+            let object = json!({"spec": {"template": template}, "status": {"readyReplicas": 1}});
+            Vec::from_iter(
+                deployment("", &typed(object))
+                    .iter()
+                    .map(|finding| finding.level),
+            )
+        };
+        assert_eq!(
+            levels("r.test/i:1.0.0-evaluation.1a"),
+            [Level::Ok, Level::Warning]
+        );
+        assert_eq!(levels("r-evaluation.test/i:1.0.0-1a"), [Level::Ok]);
     }
 
     #[test]

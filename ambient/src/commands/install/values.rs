@@ -99,7 +99,7 @@ pub(super) fn require_registry(values: &Values) -> Result<(), Error> {
     }
     Err(Error::new(
         "image.registry",
-        "this program is not from a release, so it has no default; add --set image.registry=REGISTRY",
+        "this program is not from a release, so it has no default; add --set image.registry=REGISTRY, or run scripts/cluster, which also builds the images",
     ))
 }
 
