@@ -71,6 +71,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("attributes", "proto"),
     ("identity", "spiffe proto"),
     ("wasm", "ops"),
+    ("image-push", "wasm-fetch http-client ops"),
     ("wasm-fetch", "http-client proto"),
     ("http-client", "ops"),
     ("nftables", "capture"),
@@ -300,6 +301,27 @@ fn linked_by_tests<'a>(package: &'a Package, packages: &'a [Package]) -> BTreeSe
         }
     }
     linked
+}
+
+/// `cargo install` resolves each package on its own, and compiles a library again for each set of features.
+#[test]
+fn installing_all_programs_compiles_each_library_once() {
+    let mut resolved = BTreeSet::new();
+    for package in "ambient e2e ipam istiod-lite redirect waypoint ztunnel".split(' ') {
+        resolved.extend(resolved_features(
+            &["--package", package, "--features=all-programs"],
+            "normal",
+        ));
+    }
+
+    let mut libraries = BTreeSet::new();
+    for line in &resolved {
+        let (library, _) = line.rsplit_once('[').expect("a list of features");
+        assert!(
+            libraries.insert(library),
+            "{library}has several sets of features"
+        );
+    }
 }
 
 /// Features only add up. So if `workspace-hack` alone selects all library features of the workspace build, each crate

@@ -1,0 +1,93 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Pushes an archive from `deploy/images/pack` to the registry in its images' names, so that `scripts/cluster` needs no
+//! container engine. It is not part of a release.
+
+mod archive;
+mod repository;
+
+use std::path::Path;
+use std::process::ExitCode;
+use std::time::Duration;
+
+use anyhow::{Context as _, Result};
+use http_client::proxy::{HTTP_PROXY, HTTPS_PROXY, NO_PROXY};
+use http_client::{Connector, Proxies};
+use ops::env_vars::Reader;
+use wasm_fetch::{Client, Reference};
+
+use self::archive::{Archive, Descriptor};
+use self::repository::Repository;
+
+/// The limit for one request, which may be a layer's upload on a slow line.
+const REQUEST_TIMEOUT: Duration = Duration::from_mins(15);
+const TOKEN_ATTEMPTS: u32 = 3;
+const NAME_ANNOTATION: &str = "io.containerd.image.name";
+
+#[tokio::main(flavor = "current_thread")]
+async fn main() -> ExitCode {
+    let [_, archive] = &Vec::from_iter(std::env::args_os())[..] else {
+        eprintln!("usage: image-push ARCHIVE");
+        return ExitCode::from(2);
+    };
+    match push_archive(archive.as_ref()).await {
+        Ok(()) => ExitCode::SUCCESS,
+        Err(error) => {
+            eprintln!("image-push: {error:#}");
+            ExitCode::FAILURE
+        }
+    }
+}
+
+async fn push_archive(path: &Path) -> Result<()> {
+    let archive = Archive::read(path).with_context(|| path.display().to_string())?;
+
+    let variables = std::env::vars_os()
+        .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
+        .collect();
+    let mut connector = Connector::direct(REQUEST_TIMEOUT);
+    connector.proxies = Proxies::read(&mut Reader::new(
+        &[HTTP_PROXY, HTTPS_PROXY, NO_PROXY],
+        &variables,
+    ));
+    let client = Client::new(connector, TOKEN_ATTEMPTS);
+
+    for image in archive.images()? {
+        let name = image
+            .annotations
+            .get(NAME_ANNOTATION)
+            .context("an image has no name")?;
+        let pushed = push_image(&client, &archive, name, &image).await;
+        pushed.with_context(|| format!("cannot push {name}"))?;
+        println!("{name}");
+    }
+    Ok(())
+}
+
+/// A registry accepts a manifest only after everything that it refers to.
+async fn push_image(
+    client: &Client,
+    archive: &Archive,
+    name: &str,
+    index: &Descriptor,
+) -> Result<()> {
+    let reference = Reference::parse(name)?;
+    let mut repository = Repository::new(client, &reference)?;
+
+    for platform in archive.children(index)? {
+        for blob in archive.children(&platform)? {
+            repository
+                .put_blob(&blob.digest, archive.content(&blob)?)
+                .await?;
+        }
+        repository
+            .put_manifest(
+                &platform.digest,
+                &platform.media_type,
+                archive.content(&platform)?,
+            )
+            .await?;
+    }
+    repository
+        .put_manifest(&reference.tag, &index.media_type, archive.content(index)?)
+        .await
+}
