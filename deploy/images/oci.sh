@@ -1,14 +1,19 @@
 # shellcheck shell=bash
-# Writes an archive of images in the OCI image layout, with tar and jq alone. The functions use the current directory for their files.
+# Writes an archive of images in the OCI image layout, with tar, gzip and coreutils alone. The functions use the current directory for
+# their files. Names go into JSON as they are, so callers validate them.
 
-# Moves a file among the blobs, and prints its descriptor.
+OCI=application/vnd.oci.image
+
+sha256_of() { # file
+  sha256sum <"$1" | cut -d' ' -f1
+}
+
+# Moves a file among the blobs. Sets $blob to its path there, and $descriptor to the members of its descriptor.
 add_blob() { # file, end of the media type
-  local digest
-  digest=$(sha256sum <"$1" | cut -d' ' -f1)
-  jq --null-input --arg mediaType "application/vnd.oci.image.$2" --arg digest "sha256:$digest" --argjson size "$(wc -c <"$1")" \
-    '{$mediaType, $digest, $size}'
+  blob=blobs/sha256/$(sha256_of "$1")
+  printf -v descriptor '"mediaType": "%s", "digest": "sha256:%s", "size": %d' "$OCI.$2" "${blob##*/}" "$(wc -c <"$1")"
   mkdir -p layout/blobs/sha256
-  mv "$1" "layout/blobs/sha256/$digest"
+  mv "$1" "layout/$blob"
 }
 
 # The same files give the same bytes.
@@ -24,36 +29,51 @@ architecture_of() { # program
   esac
 }
 
-# Makes one image of the directories roots/ARCHITECTURE, and removes them.
-add_image() { # full name, runtime configuration as JSON
-  local root platform
-  for root in roots/*; do
-    platform="{\"os\": \"linux\", \"architecture\": \"${root##*/}\"}"
-    plain_tar "$root" >layer
-    jq --argjson config "$2" --arg layer "sha256:$(sha256sum <layer | cut -d' ' -f1)" \
-      '. + {$config, rootfs: {type: "layers", diff_ids: [$layer]}}' <<<"$platform" >config.json
-    gzip --no-name layer
-    { add_blob config.json config.v1+json; add_blob layer.gz layer.v1.tar+gzip; } |
-      jq --slurp '{schemaVersion: 2, mediaType: "application/vnd.oci.image.manifest.v1+json", config: .[0], layers: .[1:]}' >manifest
-
-    jq --arg name "$1" 'def file: "blobs/" + (.digest | sub(":"; "/"));
-      {RepoTags: [$name], Config: (.config | file), Layers: (.layers | map(file))}' manifest >>docker-entries
-    add_blob manifest manifest.v1+json | jq --argjson platform "$platform" '. + {$platform}'
-  done | image_index >index
-  rm -r roots
-
-  add_blob index index.v1+json |
-    jq --arg name "$1" '.annotations = {"org.opencontainers.image.ref.name": $name, "io.containerd.image.name": $name}' >>entries
+# In an image without libraries, a dynamically linked program fails with only "no such file".
+is_static() { # program
+  [[ $(readelf --program-headers "$1") != *INTERP* ]]
 }
 
-image_index() {
-  jq --slurp '{schemaVersion: 2, mediaType: "application/vnd.oci.image.index.v1+json", manifests: .}'
+# A first part without a dot or a port would be a namespace of Docker Hub.
+check_registry() { # registry
+  [[ $1 =~ ^[a-z0-9][a-z0-9.-]*(\.[a-z0-9-]+|:[0-9]+)(/[a-z0-9][a-z0-9._-]*)*$ ]] && return
+  echo "$0: --registry $1: expected HOST[:PORT][/PATH] in lower case, such as registry.example.com/mesh" >&2
+  return 2
+}
+
+# Makes one image of the directories roots/ARCHITECTURE, and removes them. GZIP_LEVEL sets the compression.
+add_image() { # full name, runtime configuration as JSON
+  local root platform blob descriptor config config_blob
+  for root in roots/*; do
+    printf -v platform '"os": "linux", "architecture": "%s"' "${root##*/}"
+    plain_tar "$root" >layer
+    printf '{%s, "config": %s, "rootfs": {"type": "layers", "diff_ids": ["sha256:%s"]}}\n' "$platform" "$2" "$(sha256_of layer)" >config.json
+    add_blob config.json config.v1+json
+    config=$descriptor config_blob=$blob
+
+    gzip "-${GZIP_LEVEL:-6}" --no-name layer
+    add_blob layer.gz layer.v1.tar+gzip
+    printf '{"schemaVersion": 2, "mediaType": "%s", "config": {%s}, "layers": [{%s}]}\n' "$OCI.manifest.v1+json" "$config" "$descriptor" >manifest
+
+    # A Docker daemon that reads no index gets each image's first architecture.
+    [ -e platforms ] || printf '{"RepoTags": ["%s"], "Config": "%s", "Layers": ["%s"]}\n' "$1" "$config_blob" "$blob" >>docker-entries
+    add_blob manifest manifest.v1+json
+    printf '{%s, "platform": {%s}}\n' "$descriptor" "$platform" >>platforms
+  done
+
+  image_index platforms >index
+  add_blob index index.v1+json
+  printf '{%s, "annotations": {"org.opencontainers.image.ref.name": "%s", "io.containerd.image.name": "%s"}}\n' "$descriptor" "$1" "$1" >>entries
+  rm -r roots platforms
+}
+
+image_index() { # file with one descriptor on each line
+  printf '{"schemaVersion": 2, "mediaType": "%s", "manifests": [%s]}\n' "$OCI.index.v1+json" "$(paste -sd, "$1")"
 }
 
 write_archive() { # file
   echo '{"imageLayoutVersion": "1.0.0"}' >layout/oci-layout
-  image_index <entries >layout/index.json
-  # For a Docker daemon that reads no index. It gets each image's first architecture.
-  jq --slurp 'unique_by(.RepoTags)' docker-entries >layout/manifest.json
+  image_index entries >layout/index.json
+  echo "[$(paste -sd, docker-entries)]" >layout/manifest.json
   plain_tar layout >"$1"
 }
