@@ -5,6 +5,7 @@
 mod applications;
 mod architecture;
 mod capture;
+mod checkout;
 mod cli;
 mod cluster_options;
 mod compatibility;

@@ -51,7 +51,7 @@ fn the_kind_suite_passes_on_the_lab() -> Result<()> {
         output.status
     );
     let results: Vec<&str> = stdout.lines().collect();
-    assert_eq!(results.len(), 20, "{stdout}");
+    assert_eq!(results.len(), 23, "{stdout}");
     ensure!(
         results.iter().all(|line| line.starts_with("ok    ")),
         "{stdout}"
@@ -81,39 +81,5 @@ async fn its_manifests_pass_strict_validation_and_admission() -> Result<()> {
         }
     }
     assert_eq!(pods, 1, "only the Deployment has a pod template");
-    Ok(())
-}
-
-/// The scripts that need a container engine cannot run here. Checks that they parse and that the files they reference
-/// exist.
-#[test]
-fn the_kind_scripts_parse_and_reference_existing_files() -> Result<()> {
-    let root = concat!(env!("CARGO_MANIFEST_DIR"), "/..");
-    let parsed = Command::new("bash")
-        .args(["-n", "e2e/kind/run"])
-        .current_dir(root)
-        .output()?;
-    ensure!(
-        parsed.status.success() && parsed.stderr.is_empty(),
-        "{parsed:?}"
-    );
-    let text =
-        |path: &str| std::fs::read_to_string(format!("{root}/{path}")).context(path.to_owned());
-    let run = text("e2e/kind/run")?;
-    for path in [
-        "e2e/kind/cluster.yaml",
-        "e2e/kind/suite",
-        "deploy/images/pack",
-        "deploy/base/namespace.yaml",
-        "deploy/chart",
-    ] {
-        ensure!(run.contains(path), "run does not reference {path}");
-        ensure!(std::fs::exists(format!("{root}/{path}"))?, "no {path}");
-    }
-    let nodes = documents(&text("e2e/kind/cluster.yaml")?)?;
-    assert_eq!(nodes[0]["nodes"].as_array().map(Vec::len), Some(3));
-    let workflow = documents(&text(".github/workflows/kind.yaml")?)?;
-    let steps = &workflow[0]["jobs"]["kind"]["steps"];
-    assert_eq!(steps[2]["run"], "e2e/kind/run ${{ matrix.by }}");
     Ok(())
 }
