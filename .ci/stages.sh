@@ -25,12 +25,12 @@ stage() { # name, command...
   echo "=== $name: ok, $((SECONDS - start)) s; $SECONDS s so far"
 }
 
-# Starts a function that runs stages. Its output is held back until `wait_for_background`.
-start_in_background() { # function
+# Starts a command, such as a function that runs stages. Its output is held back until `wait_for_background`.
+start_in_background() { # command...
   background_log=$(mktemp)
   # In a process group of its own, so that a failure of another stage can stop all of it.
   set -m
-  "$1" >"$background_log" 2>&1 </dev/null &
+  "$@" >"$background_log" 2>&1 </dev/null &
   background=$!
   set +m
   trap 'kill -- "-$background" 2>/dev/null || true; rm -f "$background_log"' EXIT
