@@ -9,9 +9,11 @@ permissions:
 jobs:
   gate:
     runs-on: ubuntu-24.04
-    timeout-minutes: 90
+    timeout-minutes: 120
     steps:
     - uses: actions/checkout@v4
       with: {fetch-depth: 0, persist-credentials: false}
     - uses: ./.github/actions/prepare
-    - run: sudo --preserve-env env "PATH=$PATH" .ci/run
+      with: {cache: test}
+    - uses: ./.github/actions/as-root
+      with: {run: .ci/run}

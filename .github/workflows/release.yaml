@@ -16,8 +16,12 @@ jobs:
   gate:
     uses: ./.github/workflows/gate.yaml
 
+  stages:
+    uses: ./.github/workflows/stages.yaml
+
   inputs:
     runs-on: ubuntu-24.04
+    timeout-minutes: 15
     outputs:
       version: ${{ steps.inputs.outputs.version }}
     steps:
@@ -39,6 +43,7 @@ jobs:
   macos:
     needs: inputs
     runs-on: macos-15
+    timeout-minutes: 90
     env:
       CULVERT_VERSION: ${{ needs.inputs.outputs.version }}
       CULVERT_GATEWAY_API: ${{ github.workspace }}/gateway-api
@@ -52,36 +57,63 @@ jobs:
         for machine in arm64 x86_64; do
           target=${machine/arm64/aarch64}-apple-darwin
           rustup target add "$target"
-          CULVERT_REGISTRY=$REGISTRY cargo build --locked --profile dist --package ambient --target "$target"
+          CULVERT_REGISTRY=$REGISTRY cargo build --locked --release --package ambient --target "$target"
           mkdir -p "prebuilt/darwin-$machine"
-          cp "target/$target/dist/ambient" "prebuilt/darwin-$machine"
+          cp "target/$target/release/ambient" "prebuilt/darwin-$machine"
         done
         prebuilt/darwin-arm64/ambient install --dry-run=client | grep -F "$REGISTRY/culvert/ztunnel:$CULVERT_VERSION"
     - uses: actions/upload-artifact@v4
-      with: {name: prebuilt, path: prebuilt}
+      with: {name: prebuilt-macos, path: prebuilt}
 
-  # This job runs the dependencies' build scripts, so it gets no credentials.
-  build:
-    needs: macos
+  # These jobs run the dependencies' build scripts, so they get no credentials. What is signed takes nothing from a cache.
+  linux:
+    needs: inputs
     runs-on: ubuntu-24.04
-    timeout-minutes: 300
+    timeout-minutes: 180
+    strategy:
+      matrix:
+        include: [{arch: amd64, machine: x86_64}, {arch: arm64, machine: aarch64}]
+    env:
+      RELEASE_ARCH: ${{ matrix.arch }}
+      PREBUILT: prebuilt/linux-${{ matrix.machine }}
+    steps:
+    - uses: actions/checkout@v4
+      with: {fetch-depth: 0, persist-credentials: false}
+    - uses: ./.github/actions/prepare
+    - if: matrix.arch == 'arm64'
+      run: |
+        sudo apt-get update
+        sudo apt-get install --yes crossbuild-essential-arm64
+        rustup target add aarch64-unknown-linux-gnu
+    - uses: ./.github/actions/as-root
+      with:
+        run: scripts/release --registry "$REGISTRY" --arch "$RELEASE_ARCH"
+    - run: |
+        mkdir -p "$PREBUILT"
+        tar --extract --file target/archive/*.tar.gz --directory "$PREBUILT" --strip-components 2 --wildcards --no-wildcards-match-slash '*/bin/*'
+    - uses: actions/upload-artifact@v4
+      with:
+        name: prebuilt-${{ matrix.arch }}
+        path: prebuilt
+
+  package:
+    needs: [linux, macos]
+    runs-on: ubuntu-24.04
+    timeout-minutes: 30
     steps:
     - uses: actions/checkout@v4
       with: {fetch-depth: 0, persist-credentials: false}
     - uses: ./.github/actions/prepare
     - uses: actions/download-artifact@v4
-      with: {name: prebuilt, path: prebuilt}
-    - run: |
-        sudo apt-get update
-        sudo apt-get install --yes crossbuild-essential-arm64
-        rustup target add aarch64-unknown-linux-gnu
-        sudo --preserve-env env "PATH=$PATH" scripts/release --registry "$REGISTRY" --arch amd64,arm64 --prebuilt prebuilt
+      with: {pattern: prebuilt-*, merge-multiple: true, path: prebuilt}
+    - run: scripts/release --registry "$REGISTRY" --arch amd64,arm64 --prebuilt prebuilt
     - uses: actions/upload-artifact@v4
       with: {name: release, path: target/archive}
 
   publish:
-    needs: [gate, inputs, build]
+    needs: [gate, stages, inputs, package]
     runs-on: ubuntu-24.04
+    timeout-minutes: 30
     permissions: {contents: write, packages: write, id-token: write, attestations: write}
     steps:
     - uses: actions/checkout@v4
