@@ -45,7 +45,9 @@ pub(super) fn run(
     plan: &Plan,
     timeout: Duration,
 ) -> Result<Vec<Finding>, Error> {
-    note("running the preflight on the nodes");
+    note(
+        "running the preflight on the nodes; if you interrupt it, its pods stay until the next run",
+    );
     objects::delete(cluster, &ids(), timeout)?;
     let findings =
         objects::apply(cluster, &manifests(plan)).and_then(|()| collect(cluster, plan, timeout));
