@@ -121,6 +121,7 @@ fn the_cluster_script_names_a_wrong_argument() -> Result<()> {
             "expected HOST[:PORT][/PATH]",
         ),
         ("--registry r.example --kind a", "neither --kind"),
+        ("-- --dry-run", "no dry run"),
         ("--set a=b", "follow after --"),
         ("-- --context other", "choose the cluster with"),
     ] {

@@ -22,25 +22,34 @@ use self::repository::Repository;
 const REQUEST_TIMEOUT: Duration = Duration::from_mins(15);
 const TOKEN_ATTEMPTS: u32 = 3;
 const NAME_ANNOTATION: &str = "io.containerd.image.name";
+const TLS_ADVICE: &str = "A registry other than localhost and 127.0.0.1 must serve HTTPS. For a private CA, set SSL_CERT_FILE. \
+A self-signed certificate also needs basicConstraints=CA:FALSE.";
 
 #[tokio::main(flavor = "current_thread")]
 async fn main() -> ExitCode {
-    let [_, archive] = &Vec::from_iter(std::env::args_os())[..] else {
-        eprintln!("usage: image-push ARCHIVE");
-        return ExitCode::from(2);
-    };
-    match push_archive(archive.as_ref()).await {
-        Ok(()) => ExitCode::SUCCESS,
-        Err(error) => {
-            eprintln!("image-push: {error:#}");
-            ExitCode::FAILURE
+    let arguments = Vec::from_iter(std::env::args().skip(1));
+    let result = match &arguments[..] {
+        [flag, name] if flag == "--check" => check_access(name)
+            .await
+            .with_context(|| format!("cannot push to {name}")),
+        [archive] => push_archive(archive.as_ref()).await,
+        _ => {
+            eprintln!("usage: image-push ARCHIVE | --check REPOSITORY");
+            return ExitCode::from(2);
         }
+    };
+
+    let Err(error) = result else {
+        return ExitCode::SUCCESS;
+    };
+    eprintln!("image-push: {error:#}");
+    if let Some(http_client::Error::Tls { .. }) = error.downcast_ref() {
+        eprintln!("{TLS_ADVICE}");
     }
+    ExitCode::FAILURE
 }
 
-async fn push_archive(path: &Path) -> Result<()> {
-    let archive = Archive::read(path).with_context(|| path.display().to_string())?;
-
+fn client() -> Client {
     let variables = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
@@ -49,7 +58,20 @@ async fn push_archive(path: &Path) -> Result<()> {
         &[HTTP_PROXY, HTTPS_PROXY, NO_PROXY],
         &variables,
     ));
-    let client = Client::new(connector, TOKEN_ATTEMPTS);
+    Client::new(connector, TOKEN_ATTEMPTS)
+}
+
+/// The registry discards the upload that this leaves unfinished.
+async fn check_access(name: &str) -> Result<()> {
+    Repository::new(&client(), &Reference::parse(name)?)?
+        .start_upload()
+        .await?;
+    Ok(())
+}
+
+async fn push_archive(path: &Path) -> Result<()> {
+    let archive = Archive::read(path).with_context(|| path.display().to_string())?;
+    let client = client();
 
     for image in archive.images()? {
         let name = image

@@ -47,6 +47,19 @@ impl<'a> Repository<'a> {
         })
     }
 
+    /// Returns where to send the blob.
+    pub(crate) async fn start_upload(&mut self) -> Result<Uri> {
+        // Some front ends refuse a POST without a length.
+        let start = Request::post(format!("{}blobs/uploads/", self.base)).header(CONTENT_LENGTH, 0);
+        let headers = accepted(self.send(start.body(Bytes::new())?).await?)
+            .await
+            .with_context(|| self.base.to_string())?;
+        let location = headers
+            .get(LOCATION)
+            .context("the registry gave no URL for the upload")?;
+        Ok(self.client.http.follow(&self.base, location.to_str()?)?)
+    }
+
     /// Does nothing if the repository has the blob.
     pub(crate) async fn put_blob(&mut self, digest: &str, content: Bytes) -> Result<()> {
         let probe = Request::head(format!("{}blobs/{digest}", self.base));
@@ -54,14 +67,7 @@ impl<'a> Repository<'a> {
             return Ok(());
         }
 
-        // Some front ends refuse a POST without a length.
-        let start = Request::post(format!("{}blobs/uploads/", self.base)).header(CONTENT_LENGTH, 0);
-        let headers = accepted(self.send(start.body(Bytes::new())?).await?).await?;
-        let location = headers
-            .get(LOCATION)
-            .context("the registry gave no URL for the upload")?;
-        let url = self.client.http.follow(&self.base, location.to_str()?)?;
-
+        let url = self.start_upload().await?;
         let separator = if url.query().is_some() { '&' } else { '?' };
         let upload = Request::put(format!("{url}{separator}digest={digest}"))
             .header(CONTENT_TYPE, "application/octet-stream");
@@ -150,6 +156,9 @@ fn stored_credentials(registry: &str) -> Result<Credentials> {
         Err(CredentialRetrievalError::HelperFailure { helper, stderr, .. }) => {
             Err(anyhow!("{helper} failed: {}", stderr.trim()))
         }
+        Err(CredentialRetrievalError::HelperCommunicationError) => Err(anyhow!(
+            "cannot run the docker-credential-* program that Docker's config.json names; is it on PATH?"
+        )),
         Err(error) => Err(anyhow!("Docker's config.json: {error}")),
     }
 }
