@@ -194,12 +194,13 @@ impl Plan<'_> {
     }
 
     /// Meets the restricted Pod Security Standard, and ends by itself if the namespace is left behind.
+    /// It requests no CPU, because it is bound to a node that may have none left.
     fn pod(&self, name: &str, account: &str, agent: &Pod, labels: &Value) -> Value {
         let container = json!({
             "name": "app", "image": agent.image, "imagePullPolicy": "IfNotPresent", "args": ["test-app"],
             "ports": [{"containerPort": SERVER_PORT}],
             "readinessProbe": {"httpGet": {"path": PATHS[0], "port": SERVER_PORT}, "periodSeconds": 1},
-            "resources": {"requests": {"cpu": "1m", "memory": "16Mi"}, "limits": {"memory": "128Mi"}},
+            "resources": {"requests": {"cpu": "0", "memory": "16Mi"}, "limits": {"memory": "128Mi"}},
             "securityContext": {"allowPrivilegeEscalation": false, "readOnlyRootFilesystem": true, "capabilities": {"drop": ["ALL"]}},
         });
         json!({
@@ -217,4 +218,23 @@ impl Plan<'_> {
 
 fn member(index: usize) -> String {
     format!("{MEMBER}-{index}")
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+
+    #[test]
+    fn the_pods_fit_a_node_whose_cpu_is_fully_requested() {
+        let plan = Plan {
+            namespace: "test",
+            agents: &[Pod::default()],
+            revision: None,
+        };
+        let objects = plan.objects();
+        let requests = objects
+            .iter()
+            .filter_map(|object| object.pointer("/spec/containers/0/resources/requests/cpu"));
+        assert_eq!(Vec::from_iter(requests), ["0"; 3]);
+    }
 }
