@@ -352,7 +352,9 @@ fn testing_one_crate_rebuilds_no_library_of_the_workspace_build() {
         let mut linked = linked_by_tests(package, &packages);
         linked.insert("workspace-hack");
         for (member, features) in members.iter().map(|line| name_and_features(line)) {
-            for feature in features.iter().filter(|feature| **feature != "default") {
+            // `testing` includes `all-programs`.
+            let implied = ["default", "all-programs"];
+            for feature in features.iter().filter(|feature| !implied.contains(feature)) {
                 let feature = format!("{member}/{feature}");
                 if linked.contains(member) && !package.enables.contains(&feature) {
                     missing.push(format!("{}: {feature}", package.name));
@@ -382,11 +384,14 @@ fn test_features_stay_out_of_shipped_binaries() {
 /// An SBOM or an advisory scan reads a program's dependencies, and `workspace-hack` would add every library to them.
 #[test]
 fn only_the_lab_ships_with_workspace_hack() {
-    let mut dependents = packages();
-    dependents.retain(|package| package.normal.contains("workspace-hack"));
+    let release = ["--workspace", "--features=wasm"];
+    let dependents = resolved_features(
+        &[&release[..], &["--invert=workspace-hack", "--depth=1"]].concat(),
+        "normal",
+    );
 
-    let names: Vec<_> = dependents.iter().map(|package| &package.name).collect();
-    assert_eq!(names, ["e2e"]);
+    let names = Vec::from_iter(dependents.iter().map(|line| name_and_features(line).0));
+    assert_eq!(names, ["e2e", "workspace-hack"]);
 }
 
 #[test]
