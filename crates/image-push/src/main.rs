@@ -20,6 +20,7 @@ use self::repository::Repository;
 
 /// The limit for one request, which may be a layer's upload on a slow line.
 const REQUEST_TIMEOUT: Duration = Duration::from_mins(15);
+const CHECK_TIMEOUT: Duration = Duration::from_secs(30);
 const TOKEN_ATTEMPTS: u32 = 3;
 const NAME_ANNOTATION: &str = "io.containerd.image.name";
 const TLS_ADVICE: &str = "A registry other than localhost and 127.0.0.1 must serve HTTPS. For a private CA, set SSL_CERT_FILE. \
@@ -49,11 +50,11 @@ async fn main() -> ExitCode {
     ExitCode::FAILURE
 }
 
-fn client() -> Client {
+fn client(timeout: Duration) -> Client {
     let variables = std::env::vars_os()
         .filter_map(|(name, value)| Some((name.into_string().ok()?, value.into_string().ok()?)))
         .collect();
-    let mut connector = Connector::direct(REQUEST_TIMEOUT);
+    let mut connector = Connector::direct(timeout);
     connector.proxies = Proxies::read(&mut Reader::new(
         &[HTTP_PROXY, HTTPS_PROXY, NO_PROXY],
         &variables,
@@ -63,7 +64,7 @@ fn client() -> Client {
 
 /// The registry discards the upload that this leaves unfinished.
 async fn check_access(name: &str) -> Result<()> {
-    Repository::new(&client(), &Reference::parse(name)?)?
+    Repository::new(&client(CHECK_TIMEOUT), &Reference::parse(name)?)?
         .start_upload()
         .await?;
     Ok(())
@@ -71,7 +72,7 @@ async fn check_access(name: &str) -> Result<()> {
 
 async fn push_archive(path: &Path) -> Result<()> {
     let archive = Archive::read(path).with_context(|| path.display().to_string())?;
-    let client = client();
+    let client = client(REQUEST_TIMEOUT);
 
     for image in archive.images()? {
         let name = image
