@@ -139,7 +139,12 @@ mod tests {
         let exit = |arguments| apply(arguments, &[]).unwrap_err();
         assert_eq!(exit(&["--invalid"]).exit_code(), 2);
         assert_eq!(exit(&["--mode=a", "--mode=b"]).exit_code(), 2);
-        assert_eq!(exit(&["-V"]).to_string(), "demo 1\n");
+        let version = if crate::version::IS_OPTIMIZED {
+            "demo 1\n"
+        } else {
+            "demo 1, evaluation build\n"
+        };
+        assert_eq!(exit(&["-V"]).to_string(), version);
         assert_eq!(exit(&["-h"]).exit_code(), 0);
         let page = exit(&["--help"]).to_string();
         for line in [
