@@ -140,8 +140,7 @@ fn deployment(category: &str, object: &Controller) -> Vec<Finding> {
     };
     let mut containers = object.spec.template.spec.containers.iter();
     if containers.any(|container| is_evaluation(&container.image)) {
-        let message =
-            "this is an evaluation build, which is slow; `scripts/cluster --optimized` replaces it";
+        let message = "this is an evaluation build, which is slow; to replace it, repeat your `scripts/cluster` command with --optimized";
         findings.push(Finding::new(category, Level::Warning, message.to_owned()));
     }
     findings
