@@ -54,6 +54,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     };
     let (pod_namespace, on_exit) = (config.pod_namespace.clone(), config.on_exit);
     let daemon_set = config.daemon_set.clone();
+    let startup_taint = config.startup_taint.clone();
     // Before touching the node, so that a misconfigured source leaves nothing behind.
     let (source, status, client) = open_cluster(&config).await?;
     std::fs::create_dir_all(&config.run_dir)
@@ -129,7 +130,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let taint_removal = client.clone().map(|client| {
         task::spawn(
             "taint removal",
-            taint::remove_when_ready(client, node, readiness),
+            taint::remove_when_ready(client, node, startup_taint, readiness),
         )
     });
     let agent = task::spawn("agent", agent::run(parts, drain));

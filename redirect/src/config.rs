@@ -41,6 +41,8 @@ pub struct Config {
     /// The namespace of the agent's own pods.
     pub(crate) pod_namespace: String,
     pub(crate) daemon_set: String,
+    /// The key of the taint that the agent removes from its node.
+    pub(crate) startup_taint: String,
     pub(crate) rule_check_interval: Duration,
     pub(crate) release_deadline: Duration,
     pub(crate) on_exit: OnExit,
@@ -107,6 +109,7 @@ impl Config {
             enrolment,
             pod_namespace,
             daemon_set: reader.parse("DAEMON_SET_NAME"),
+            startup_taint: reader.parse("PILOT_NODE_UNTAINT_CONTROLLERS_TAINT_NAME"),
             rule_check_interval,
             release_deadline: reader.value("RELEASE_DEADLINE", parse_seconds),
             on_exit: reader.select_by_bool(

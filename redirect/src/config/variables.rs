@@ -79,6 +79,8 @@ const VARIABLES: &[Variable] = &[
     variable("DAEMON_SET_NAME", DAEMON_SET,
         "The agent's own DaemonSet; a stopping agent leaves its plugin installed while that exists and selects the \
          node").flag("daemon-set-name"),
+    variable("PILOT_NODE_UNTAINT_CONTROLLERS_TAINT_NAME", "cni.istio.io/not-ready",
+        "The key of the taint that the agent removes from its node once pods can be captured there").flag("startup-taint"),
     variable("RULE_CHECK_INTERVAL", "30",
         "Time between checks of every pod's rules, in seconds or with a unit; at least 1s").flag("rule-check-interval"),
     variable("RELEASE_DEADLINE", "300",
