@@ -8,6 +8,7 @@ use std::time::{Duration, SystemTime};
 
 use anyhow::Context as _;
 use cluster::k8s_openapi::api::core::v1::ConfigMap;
+use cluster::kinds::{Feature, Watch};
 use cluster::{Api, Client, Connection, Directory, Kind, Object, Source, StatusWriter, WatchSpec};
 use model::input::istio::mesh_config;
 use model::input::istio::mesh_config::MeshConfig;
@@ -338,47 +339,34 @@ async fn leader_lease(client: &Client, installation: &Installation) -> Option<se
 /// The watches that the index needs, metadata-only where that is enough.
 fn watch_specs(config: &Config) -> impl Iterator<Item = WatchSpec> {
     let installation = &config.installation;
-    let linkerd = Kind::LINKERD
-        .iter()
-        .filter(|_| installation.linkerd.is_some());
-    let cilium = Kind::CILIUM.iter().filter(|_| installation.cidr_groups);
-    let kinds = Kind::ALL
-        .iter()
-        .chain(Kind::ADVISORY)
-        .chain(linkerd)
-        .chain(cilium);
-    kinds.filter_map(move |kind| match kind {
-        // One may close a gateway, which must not open while the control plane starts.
-        Kind::EnvoyFilter => Some(WatchSpec::all(*kind).required()),
-        kind if kind.is_advisory() && kind.is_istio() => Some(WatchSpec::metadata(*kind)),
-        Kind::NetworkPolicy if installation.enforces_network_policy => {
-            Some(WatchSpec::all(*kind).required())
-        }
-        Kind::Namespace | Kind::Node => Some(WatchSpec::metadata(*kind)),
-        // A mesh route may reference a Service in any namespace without a ReferenceGrant.
-        Kind::ListenerSet | Kind::ReferenceGrant | Kind::GatewayPolicy | Kind::UDPRoute
-            if !config.ingress =>
-        {
-            None
-        }
-        Kind::Ingress | Kind::IngressClass
-            if !config.ingress || config.kubernetes_ingress == Some(false) =>
-        {
-            None
-        }
-        Kind::ServiceAccount
-        | Kind::Deployment
-        | Kind::HorizontalPodAutoscaler
-        | Kind::PodDisruptionBudget => None,
-        // A field selector cannot name two objects.
-        Kind::ConfigMap if installation.revision.is_some() => {
-            Some(WatchSpec::all(*kind).in_namespace(&installation.namespace))
-        }
-        Kind::ConfigMap => {
-            let (namespace, name) = (&installation.namespace, wellknown::MESH_CONFIG);
-            let fields = format!("metadata.namespace={namespace},metadata.name={name}");
-            Some(WatchSpec::all(*kind).with_fields(fields))
-        }
-        kind => Some(WatchSpec::all(*kind)),
-    })
+    let is_enabled = move |kind: &Kind| match kind.feature() {
+        Feature::Mesh => true,
+        Feature::Gateways => config.ingress,
+        Feature::Ingresses => config.ingress && config.kubernetes_ingress != Some(false),
+        Feature::Linkerd => installation.linkerd.is_some(),
+        Feature::CidrGroups => installation.cidr_groups,
+    };
+    Kind::listed()
+        .filter(is_enabled)
+        .filter_map(move |kind| match kind {
+            // One may close a gateway, which must not open while the control plane starts.
+            Kind::EnvoyFilter => Some(WatchSpec::all(kind).required()),
+            Kind::NetworkPolicy if installation.enforces_network_policy => {
+                Some(WatchSpec::all(kind).required())
+            }
+            // A field selector cannot name two objects.
+            Kind::ConfigMap if installation.revision.is_some() => {
+                Some(WatchSpec::all(kind).in_namespace(&installation.namespace))
+            }
+            Kind::ConfigMap => {
+                let (namespace, name) = (&installation.namespace, wellknown::MESH_CONFIG);
+                let fields = format!("metadata.namespace={namespace},metadata.name={name}");
+                Some(WatchSpec::all(kind).with_fields(fields))
+            }
+            kind => match kind.watch() {
+                Watch::Objects => Some(WatchSpec::all(kind)),
+                Watch::Metadata => Some(WatchSpec::metadata(kind)),
+                Watch::Managed | Watch::ByName => None,
+            },
+        })
 }

@@ -133,15 +133,7 @@ impl Debounce {
     }
 
     fn on_change(&mut self, kind: Kind, now: Instant) {
-        if matches!(
-            kind,
-            Kind::HTTPRoute
-                | Kind::GRPCRoute
-                | Kind::TLSRoute
-                | Kind::TCPRoute
-                | Kind::UDPRoute
-                | Kind::VirtualService
-        ) {
+        if kind.is_route() {
             self.route.get_or_insert(now);
         }
         self.first.get_or_insert(now);

@@ -18,7 +18,7 @@
 //! | `tree`, [`parse`] | YAML and JSON to a tree with line numbers, and the tree to objects |
 //! | [`proto_json`] | the spellings that protobuf's JSON mapping allows in Istio's configuration |
 //! | `documents` | one-shot loader of manifest files for CLI commands |
-//! | `schema`, `crds` | tests that generate the CRDs of `deploy/base` from the types |
+//! | `schema`, `crds` | tests that generate the CRDs of `deploy/chart` from the types |
 
 mod cilium;
 #[cfg(test)]
@@ -64,9 +64,9 @@ pub use linkerd::{
     LinkerdHTTPRoute, LinkerdServer, MeshTLSAuthentication, NetworkAuthentication,
     ServerAuthorization, ServiceProfile,
 };
-pub use object::{Kind, Object, ObjectKey, Resource, Scope};
+pub use object::{Feature, Kind, Object, ObjectKey, Resource, Scope, Status, Watch};
 pub use packed::{Fingerprint, PackedObject};
 pub use parse::{check_subdomain, check_yaml, read_object};
-pub use problem::Problem;
+pub use problem::{Problem, ProblemKind};
 pub use secret::Secret;
 pub use status_patch::StatusPatch;

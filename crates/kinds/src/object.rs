@@ -1,8 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The supported kinds, and one enum for an object of any of them.
 //!
-//! The `objects!` table is the only list of kinds. Each row has the type, plural resource name, scope, whether it has a
-//! status, API group and supported versions.
+//! The `objects!` table is the only list of kinds. Each row has the type, the plural resource name, the [`Scope`], the
+//! [`Feature`], the [`Watch`], the [`Status`], the API group and the supported versions. The control plane's watches follow from
+//! it, and a test compares the chart's rights with it.
 
 use std::collections::BTreeMap;
 use std::fmt;
@@ -75,6 +76,46 @@ pub enum Scope {
     Namespace,
 }
 
+/// What must be turned on for the control plane to read a kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Feature {
+    /// Nothing.
+    Mesh,
+    /// Ingress gateways.
+    Gateways,
+    /// Ingress gateways that serve Kubernetes' Ingresses.
+    Ingresses,
+    Linkerd,
+    CidrGroups,
+}
+
+/// What the control plane reads of a kind.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Watch {
+    Objects,
+    Metadata,
+    /// The objects that it has deployed for Gateways. The index gets none.
+    Managed,
+    /// Only the objects that it knows by name.
+    ByName,
+}
+
+/// Whether a kind has a status, and how the control plane writes to it.
+#[derive(Clone, Copy, Debug, PartialEq, Eq)]
+pub enum Status {
+    Absent,
+    /// Only others write it.
+    Foreign,
+    /// The deployment controller writes all of it.
+    Deployed,
+    /// Other controllers may write their own conditions or fields.
+    Shared,
+    /// The list `parents` has an entry for each controller and parent.
+    Parents,
+    /// The same with the list `ancestors`.
+    Ancestors,
+}
+
 /// The operations common to all kinds.
 pub trait Resource:
     Clone + PartialEq + Serialize + for<'de> Deserialize<'de> + Send + Sync + 'static
@@ -122,16 +163,16 @@ static EMPTY_MAP: BTreeMap<String, String> = BTreeMap::new();
 
 /// Reads or replaces the status of an `Arc` of a typed object, depending on whether its kind has one.
 macro_rules! status {
-    (with_status, $object:ident) => {
-        serde_json::to_value(&$object.status)
-    };
-    (with_status, $object:ident = $json:ident) => {
-        Arc::make_mut($object).status = serde_json::from_value($json)?
-    };
-    (without_status, $object:ident) => {
+    (Absent, $object:ident) => {
         Ok(serde_json::Value::Null)
     };
-    (without_status, $object:ident = $json:ident) => {{}};
+    (Absent, $object:ident = $json:ident) => {{}};
+    ($status:ident, $object:ident) => {
+        serde_json::to_value(&$object.status)
+    };
+    ($status:ident, $object:ident = $json:ident) => {
+        Arc::make_mut($object).status = serde_json::from_value($json)?
+    };
 }
 
 macro_rules! objects {
@@ -156,7 +197,7 @@ macro_rules! objects {
             pub const CILIUM: &[Self] = &[ $( Self::$cilium, )+ ];
         }
     };
-    ($( $kind:ident, $plural:literal, $scope:ident, $status:ident, $group:literal, [$($version:literal),+]; )+) => {
+    ($( $kind:ident, $plural:literal, $scope:ident, $feature:ident, $watch:ident, $status:ident, $group:literal, [$($version:literal),+]; )+) => {
         /// The supported kinds, ordered so that referenced kinds come before the kinds that refer to them.
         #[derive(Clone, Copy, Debug, PartialEq, Eq, PartialOrd, Ord, Hash)]
         #[non_exhaustive]
@@ -184,6 +225,18 @@ macro_rules! objects {
 
             pub fn scope(self) -> Scope {
                 match self { $( Self::$kind => Scope::$scope, )+ }
+            }
+
+            pub fn feature(self) -> Feature {
+                match self { $( Self::$kind => Feature::$feature, )+ }
+            }
+
+            pub fn watch(self) -> Watch {
+                match self { $( Self::$kind => Watch::$watch, )+ }
+            }
+
+            pub fn status(self) -> Status {
+                match self { $( Self::$kind => Status::$status, )+ }
             }
 
             /// The API group, empty for the core one.
@@ -269,66 +322,66 @@ macro_rules! objects {
 
 objects! {
     all {
-        Namespace, "namespaces", Cluster, with_status, "", ["v1"];
-        Node, "nodes", Cluster, with_status, "", ["v1"];
-        ServiceAccount, "serviceaccounts", Namespace, without_status, "", ["v1"];
-        ConfigMap, "configmaps", Namespace, without_status, "", ["v1"];
-        Pod, "pods", Namespace, with_status, "", ["v1"];
-        Service, "services", Namespace, with_status, "", ["v1"];
-        Deployment, "deployments", Namespace, with_status, "apps", ["v1"];
-        HorizontalPodAutoscaler, "horizontalpodautoscalers", Namespace, with_status, "autoscaling", ["v2", "v1"];
-        PodDisruptionBudget, "poddisruptionbudgets", Namespace, with_status, "policy", ["v1", "v1beta1"];
-        EndpointSlice, "endpointslices", Namespace, without_status, "discovery.k8s.io", ["v1"];
-        GatewayClass, "gatewayclasses", Cluster, with_status, "gateway.networking.k8s.io", ["v1", "v1beta1"];
-        Gateway, "gateways", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1beta1"];
-        ListenerSet, "listenersets", Namespace, with_status, "gateway.networking.k8s.io", ["v1"];
-        ServiceEntry, "serviceentries", Namespace, with_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
-        WorkloadEntry, "workloadentries", Namespace, with_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
-        ReferenceGrant, "referencegrants", Namespace, without_status, "gateway.networking.k8s.io", ["v1", "v1beta1"];
-        HTTPRoute, "httproutes", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1beta1"];
-        GRPCRoute, "grpcroutes", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1alpha2"];
-        TLSRoute, "tlsroutes", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1alpha3", "v1alpha2"];
-        TCPRoute, "tcproutes", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1alpha2"];
-        UDPRoute, "udproutes", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1alpha2"];
-        BackendTLSPolicy, "backendtlspolicies", Namespace, with_status, "gateway.networking.k8s.io", ["v1", "v1alpha3"];
-        PeerAuthentication, "peerauthentications", Namespace, with_status, "security.istio.io", ["v1", "v1beta1"];
-        AuthorizationPolicy, "authorizationpolicies", Namespace, with_status, "security.istio.io", ["v1", "v1beta1"];
-        DestinationRule, "destinationrules", Namespace, with_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
-        IstioGateway, "gateways", Namespace, with_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
-        VirtualService, "virtualservices", Namespace, with_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
-        RequestAuthentication, "requestauthentications", Namespace, with_status, "security.istio.io", ["v1", "v1beta1"];
-        Telemetry, "telemetries", Namespace, with_status, "telemetry.istio.io", ["v1", "v1alpha1"];
-        WasmPlugin, "wasmplugins", Namespace, with_status, "extensions.istio.io", ["v1alpha1"];
-        TrafficExtension, "trafficextensions", Namespace, with_status, "extensions.istio.io", ["v1alpha1"];
-        IngressClass, "ingressclasses", Cluster, without_status, "networking.k8s.io", ["v1"];
-        Ingress, "ingresses", Namespace, with_status, "networking.k8s.io", ["v1"];
-        GatewayPolicy, "gatewaypolicies", Namespace, with_status, "culvert.io", ["v1alpha1"];
+        Namespace, "namespaces", Cluster, Mesh, Metadata, Foreign, "", ["v1"];
+        Node, "nodes", Cluster, Mesh, Metadata, Foreign, "", ["v1"];
+        ServiceAccount, "serviceaccounts", Namespace, Mesh, Managed, Absent, "", ["v1"];
+        ConfigMap, "configmaps", Namespace, Mesh, ByName, Absent, "", ["v1"];
+        Pod, "pods", Namespace, Mesh, Objects, Foreign, "", ["v1"];
+        Service, "services", Namespace, Mesh, Objects, Shared, "", ["v1"];
+        Deployment, "deployments", Namespace, Mesh, Managed, Foreign, "apps", ["v1"];
+        HorizontalPodAutoscaler, "horizontalpodautoscalers", Namespace, Mesh, Managed, Foreign, "autoscaling", ["v2", "v1"];
+        PodDisruptionBudget, "poddisruptionbudgets", Namespace, Mesh, Managed, Foreign, "policy", ["v1", "v1beta1"];
+        EndpointSlice, "endpointslices", Namespace, Mesh, Objects, Absent, "discovery.k8s.io", ["v1"];
+        GatewayClass, "gatewayclasses", Cluster, Mesh, Objects, Deployed, "gateway.networking.k8s.io", ["v1", "v1beta1"];
+        Gateway, "gateways", Namespace, Mesh, Objects, Deployed, "gateway.networking.k8s.io", ["v1", "v1beta1"];
+        ListenerSet, "listenersets", Namespace, Gateways, Objects, Deployed, "gateway.networking.k8s.io", ["v1"];
+        ServiceEntry, "serviceentries", Namespace, Mesh, Objects, Shared, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
+        WorkloadEntry, "workloadentries", Namespace, Mesh, Objects, Shared, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
+        ReferenceGrant, "referencegrants", Namespace, Gateways, Objects, Absent, "gateway.networking.k8s.io", ["v1", "v1beta1"];
+        HTTPRoute, "httproutes", Namespace, Mesh, Objects, Parents, "gateway.networking.k8s.io", ["v1", "v1beta1"];
+        GRPCRoute, "grpcroutes", Namespace, Mesh, Objects, Parents, "gateway.networking.k8s.io", ["v1", "v1alpha2"];
+        TLSRoute, "tlsroutes", Namespace, Mesh, Objects, Parents, "gateway.networking.k8s.io", ["v1", "v1alpha3", "v1alpha2"];
+        TCPRoute, "tcproutes", Namespace, Mesh, Objects, Parents, "gateway.networking.k8s.io", ["v1", "v1alpha2"];
+        UDPRoute, "udproutes", Namespace, Gateways, Objects, Parents, "gateway.networking.k8s.io", ["v1", "v1alpha2"];
+        BackendTLSPolicy, "backendtlspolicies", Namespace, Mesh, Objects, Ancestors, "gateway.networking.k8s.io", ["v1", "v1alpha3"];
+        PeerAuthentication, "peerauthentications", Namespace, Mesh, Objects, Shared, "security.istio.io", ["v1", "v1beta1"];
+        AuthorizationPolicy, "authorizationpolicies", Namespace, Mesh, Objects, Shared, "security.istio.io", ["v1", "v1beta1"];
+        DestinationRule, "destinationrules", Namespace, Mesh, Objects, Shared, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
+        IstioGateway, "gateways", Namespace, Mesh, Objects, Shared, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
+        VirtualService, "virtualservices", Namespace, Mesh, Objects, Shared, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
+        RequestAuthentication, "requestauthentications", Namespace, Mesh, Objects, Shared, "security.istio.io", ["v1", "v1beta1"];
+        Telemetry, "telemetries", Namespace, Mesh, Objects, Shared, "telemetry.istio.io", ["v1", "v1alpha1"];
+        WasmPlugin, "wasmplugins", Namespace, Mesh, Objects, Shared, "extensions.istio.io", ["v1alpha1"];
+        TrafficExtension, "trafficextensions", Namespace, Mesh, Objects, Shared, "extensions.istio.io", ["v1alpha1"];
+        IngressClass, "ingressclasses", Cluster, Ingresses, Objects, Absent, "networking.k8s.io", ["v1"];
+        Ingress, "ingresses", Namespace, Ingresses, Objects, Shared, "networking.k8s.io", ["v1"];
+        GatewayPolicy, "gatewaypolicies", Namespace, Gateways, Objects, Shared, "culvert.io", ["v1alpha1"];
     }
     advisory {
-        NetworkPolicy, "networkpolicies", Namespace, without_status, "networking.k8s.io", ["v1"];
-        EnvoyFilter, "envoyfilters", Namespace, without_status, "networking.istio.io", ["v1alpha3"];
-        ProxyConfig, "proxyconfigs", Namespace, without_status, "networking.istio.io", ["v1beta1"];
-        Sidecar, "sidecars", Namespace, without_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
-        WorkloadGroup, "workloadgroups", Namespace, without_status, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
+        NetworkPolicy, "networkpolicies", Namespace, Mesh, Objects, Absent, "networking.k8s.io", ["v1"];
+        EnvoyFilter, "envoyfilters", Namespace, Mesh, Objects, Absent, "networking.istio.io", ["v1alpha3"];
+        ProxyConfig, "proxyconfigs", Namespace, Mesh, Metadata, Absent, "networking.istio.io", ["v1beta1"];
+        Sidecar, "sidecars", Namespace, Mesh, Metadata, Absent, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
+        WorkloadGroup, "workloadgroups", Namespace, Mesh, Metadata, Absent, "networking.istio.io", ["v1", "v1beta1", "v1alpha3"];
     }
     linkerd {
-        ExternalWorkload, "externalworkloads", Namespace, with_status, "workload.linkerd.io", ["v1beta1", "v1alpha1"];
-        LinkerdServer, "servers", Namespace, without_status, "policy.linkerd.io", ["v1beta3", "v1beta2", "v1beta1", "v1alpha1"];
-        EgressNetwork, "egressnetworks", Namespace, with_status, "policy.linkerd.io", ["v1alpha1"];
-        LinkerdHTTPRoute, "httproutes", Namespace, with_status, "policy.linkerd.io", ["v1beta3", "v1beta2", "v1beta1", "v1alpha1"];
-        MeshTLSAuthentication, "meshtlsauthentications", Namespace, without_status, "policy.linkerd.io", ["v1alpha1"];
-        NetworkAuthentication, "networkauthentications", Namespace, without_status, "policy.linkerd.io", ["v1alpha1"];
-        LinkerdAuthorizationPolicy, "authorizationpolicies", Namespace, without_status, "policy.linkerd.io", ["v1alpha1"];
-        ServerAuthorization, "serverauthorizations", Namespace, without_status, "policy.linkerd.io", ["v1beta1", "v1alpha1"];
-        HTTPLocalRateLimitPolicy, "httplocalratelimitpolicies", Namespace, with_status, "policy.linkerd.io", ["v1alpha1"];
-        ServiceProfile, "serviceprofiles", Namespace, without_status, "linkerd.io", ["v1alpha2", "v1alpha1"];
+        ExternalWorkload, "externalworkloads", Namespace, Linkerd, Objects, Foreign, "workload.linkerd.io", ["v1beta1", "v1alpha1"];
+        LinkerdServer, "servers", Namespace, Linkerd, Objects, Absent, "policy.linkerd.io", ["v1beta3", "v1beta2", "v1beta1", "v1alpha1"];
+        EgressNetwork, "egressnetworks", Namespace, Linkerd, Objects, Shared, "policy.linkerd.io", ["v1alpha1"];
+        LinkerdHTTPRoute, "httproutes", Namespace, Linkerd, Objects, Parents, "policy.linkerd.io", ["v1beta3", "v1beta2", "v1beta1", "v1alpha1"];
+        MeshTLSAuthentication, "meshtlsauthentications", Namespace, Linkerd, Objects, Absent, "policy.linkerd.io", ["v1alpha1"];
+        NetworkAuthentication, "networkauthentications", Namespace, Linkerd, Objects, Absent, "policy.linkerd.io", ["v1alpha1"];
+        LinkerdAuthorizationPolicy, "authorizationpolicies", Namespace, Linkerd, Objects, Absent, "policy.linkerd.io", ["v1alpha1"];
+        ServerAuthorization, "serverauthorizations", Namespace, Linkerd, Objects, Absent, "policy.linkerd.io", ["v1beta1", "v1alpha1"];
+        HTTPLocalRateLimitPolicy, "httplocalratelimitpolicies", Namespace, Linkerd, Objects, Shared, "policy.linkerd.io", ["v1alpha1"];
+        ServiceProfile, "serviceprofiles", Namespace, Linkerd, Objects, Absent, "linkerd.io", ["v1alpha2", "v1alpha1"];
     }
     cilium {
-        CiliumCIDRGroup, "ciliumcidrgroups", Cluster, without_status, "cilium.io", ["v2", "v2alpha1"];
+        CiliumCIDRGroup, "ciliumcidrgroups", Cluster, CidrGroups, Objects, Absent, "cilium.io", ["v2", "v2alpha1"];
     }
     // In no list: only the objects that a gateway or a plugin refers to are read from an API server.
     by_name {
-        Secret, "secrets", Namespace, without_status, "", ["v1"];
+        Secret, "secrets", Namespace, Gateways, ByName, Absent, "", ["v1"];
     }
 }
 
@@ -431,7 +484,7 @@ impl Kind {
 
     /// Whether it is one of [`Self::LINKERD`].
     pub fn is_linkerd(self) -> bool {
-        Self::LINKERD.contains(&self)
+        self.feature() == Feature::Linkerd
     }
 
     /// Whether the kind restricts access, so that a missing object of it admits more callers.
@@ -455,39 +508,24 @@ impl Kind {
     /// The status list that holds one entry per controller and parent, for kinds that have one. The list is atomic:
     /// each controller writes all of it.
     pub fn controller_status_list(self) -> Option<&'static str> {
-        match self {
-            Self::HTTPRoute
-            | Self::GRPCRoute
-            | Self::TLSRoute
-            | Self::TCPRoute
-            | Self::UDPRoute
-            | Self::LinkerdHTTPRoute => Some("parents"),
-            Self::BackendTLSPolicy => Some("ancestors"),
-            _ => None,
+        match self.status() {
+            Status::Parents => Some("parents"),
+            Status::Ancestors => Some("ancestors"),
+            Status::Absent | Status::Foreign | Status::Deployed | Status::Shared => None,
         }
+    }
+
+    /// Whether it is a route of the Gateway API or Linkerd, or a VirtualService.
+    pub fn is_route(self) -> bool {
+        self.status() == Status::Parents || self == Self::VirtualService
     }
 
     /// Whether the control plane writes to a status list of this kind that other controllers may also write to.
     pub fn has_shared_status(self) -> bool {
         matches!(
-            self,
-            Self::Service
-                | Self::ServiceEntry
-                | Self::WorkloadEntry
-                | Self::AuthorizationPolicy
-                | Self::PeerAuthentication
-                | Self::DestinationRule
-                | Self::IstioGateway
-                | Self::VirtualService
-                | Self::RequestAuthentication
-                | Self::Telemetry
-                | Self::WasmPlugin
-                | Self::TrafficExtension
-                | Self::GatewayPolicy
-                | Self::Ingress
-                | Self::EgressNetwork
-                | Self::HTTPLocalRateLimitPolicy
-        ) || self.controller_status_list().is_some()
+            self.status(),
+            Status::Shared | Status::Parents | Status::Ancestors
+        )
     }
 }
 

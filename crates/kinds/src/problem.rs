@@ -14,6 +14,24 @@ pub struct Problem {
     pub field: String,
     /// The cause and its effect.
     pub reason: String,
+    #[serde(skip)]
+    pub kind: ProblemKind,
+}
+
+/// What a program needs to know about a problem, so that none reads its reason.
+#[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord)]
+pub enum ProblemKind {
+    /// The field is invalid, or what it refers to cannot be used.
+    #[default]
+    Invalid,
+    /// The field is valid, and is ignored.
+    NoEffect,
+    /// Another object has the host, the address or the port.
+    Taken,
+    OverLimit,
+    MissingSecret,
+    /// The object is right, and its node cannot do what it asks for.
+    NodeFault,
 }
 
 impl Problem {
@@ -22,7 +40,13 @@ impl Problem {
         Self {
             field: field.into(),
             reason: reason.into(),
+            kind: ProblemKind::Invalid,
         }
+    }
+
+    #[must_use]
+    pub fn of_kind(self, kind: ProblemKind) -> Self {
+        Self { kind, ..self }
     }
 }
 

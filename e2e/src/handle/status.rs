@@ -199,21 +199,10 @@ impl LabStatus {
         match kind {
             Kind::ServiceEntry => Some(&mut self.service_entries),
             Kind::Gateway | Kind::IstioGateway | Kind::ListenerSet => Some(&mut self.gateways),
-            Kind::HTTPRoute
-            | Kind::GRPCRoute
-            | Kind::TLSRoute
-            | Kind::TCPRoute
-            | Kind::UDPRoute
-            | Kind::VirtualService => Some(&mut self.routes),
-            Kind::AuthorizationPolicy
-            | Kind::PeerAuthentication
-            | Kind::RequestAuthentication
-            | Kind::DestinationRule
-            | Kind::BackendTLSPolicy
-            | Kind::GatewayPolicy
-            | Kind::Telemetry
-            | Kind::TrafficExtension
-            | Kind::WasmPlugin => Some(&mut self.policies),
+            Kind::Service | Kind::WorkloadEntry | Kind::Ingress => None,
+            _ if kind.is_linkerd() => None,
+            _ if kind.is_route() => Some(&mut self.routes),
+            _ if kind.has_shared_status() => Some(&mut self.policies),
             _ => None,
         }
     }

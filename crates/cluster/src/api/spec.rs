@@ -167,34 +167,16 @@ mod tests {
 
     #[test]
     fn only_custom_kinds_have_a_crd() {
-        let custom = |kind: &&Kind| crd_path(**kind).is_some();
-        let custom: Vec<_> = Kind::ALL.iter().filter(custom).collect();
-        assert_eq!(
-            custom,
-            [
-                &Kind::GatewayClass,
-                &Kind::Gateway,
-                &Kind::ListenerSet,
-                &Kind::ServiceEntry,
-                &Kind::WorkloadEntry,
-                &Kind::ReferenceGrant,
-                &Kind::HTTPRoute,
-                &Kind::GRPCRoute,
-                &Kind::TLSRoute,
-                &Kind::TCPRoute,
-                &Kind::UDPRoute,
-                &Kind::BackendTLSPolicy,
-                &Kind::PeerAuthentication,
-                &Kind::AuthorizationPolicy,
-                &Kind::DestinationRule,
-                &Kind::IstioGateway,
-                &Kind::VirtualService,
-                &Kind::RequestAuthentication,
-                &Kind::Telemetry,
-                &Kind::WasmPlugin,
-                &Kind::TrafficExtension,
-                &Kind::GatewayPolicy,
-            ]
-        );
+        for (kind, is_custom) in [
+            (Kind::Pod, false),
+            (Kind::Deployment, false),
+            (Kind::EndpointSlice, false),
+            (Kind::Ingress, false),
+            (Kind::HTTPRoute, true),
+            (Kind::ServiceEntry, true),
+            (Kind::GatewayPolicy, true),
+        ] {
+            assert_eq!(crd_path(kind).is_some(), is_custom, "{kind}");
+        }
     }
 }

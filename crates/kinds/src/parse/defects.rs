@@ -24,7 +24,7 @@ pub(super) fn unknown_keys(kind: Kind, ignored: Vec<IgnoredField>) -> impl Itera
                 "spec" if matches!(kind, Kind::Gateway | Kind::ListenerSet) => {
                     path.len() == 2 || matches!(&path[1], Step::Field(part) if ["listeners", "tls", "allowedListeners"].contains(&part.as_str()))
                 }
-                "spec" if matches!(kind, Kind::HTTPRoute | Kind::GRPCRoute | Kind::TLSRoute | Kind::TCPRoute | Kind::UDPRoute) => {
+                "spec" if kind.is_route() && !kind.is_linkerd() => {
                     key != "useDefaultGateways"
                 }
                 "spec" if matches!(kind, Kind::GatewayPolicy | Kind::NetworkPolicy | Kind::ReferenceGrant) => true,
