@@ -1,6 +1,7 @@
 # SPDX-License-Identifier: Apache-2.0
+# Generated from deploy/chart: `BLESS=1 cargo test -p chart` writes this file.
 # Rejects Istio resources with unknown fields or invalid values. Stored objects are not changed, and their status,
-# their metadata and their deletion are not checked. `BLESS=1 cargo test -p kinds definitions` writes this file.
+# their metadata and their deletion are not checked.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:

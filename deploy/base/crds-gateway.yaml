@@ -1,9 +1,11 @@
 # SPDX-License-Identifier: Apache-2.0
-# The CRD of Culvert's own kind. A cluster that has Istio's CRDs needs it too. Generated from the types in crates/kinds,
-# and checked by a test there: `BLESS=1 cargo test -p kinds definitions` writes this file.
+# Generated from deploy/chart: `BLESS=1 cargo test -p chart` writes this file.
+# The CRD of Culvert's own kind. A cluster that has Istio's CRDs needs it too.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: gatewaypolicies.culvert.io

@@ -1,12 +1,14 @@
 # SPDX-License-Identifier: Apache-2.0
-# CRDs for the Istio kinds that configure L7 proxies. Generated from the types in crates/kinds, and checked by a test
-# there: `BLESS=1 cargo test -p kinds definitions` writes this file.
+# Generated from deploy/chart: `BLESS=1 cargo test -p chart` writes this file.
+# CRDs for the Istio kinds that configure L7 proxies.
 #
 # Unknown fields are preserved: pruning one could change the meaning of a rule. The control plane counts an unknown field
 # as an error in its rule, and reports it in the object's status.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: destinationrules.networking.istio.io
@@ -915,6 +917,8 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: virtualservices.networking.istio.io
@@ -1519,6 +1523,8 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: gateways.networking.istio.io
@@ -1717,6 +1723,8 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: requestauthentications.security.istio.io
@@ -1892,6 +1900,8 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: telemetries.telemetry.istio.io
@@ -2124,6 +2134,8 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: wasmplugins.extensions.istio.io
@@ -2294,6 +2306,8 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: trafficextensions.extensions.istio.io
@@ -2462,6 +2476,8 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: envoyfilters.networking.istio.io
@@ -2527,6 +2543,8 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: proxyconfigs.networking.istio.io
@@ -2592,6 +2610,8 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: sidecars.networking.istio.io
@@ -2671,6 +2691,8 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: workloadgroups.networking.istio.io

@@ -1,13 +1,15 @@
 # SPDX-License-Identifier: Apache-2.0
+# Generated from deploy/chart: `BLESS=1 cargo test -p chart` writes this file.
 # CRDs for Istio's access control and external service kinds, limited to those that the control plane reads.
-# A cluster that has Istio's own CRDs keeps them (docs/install.md). Generated from the types in
-# crates/kinds, and checked by a test there: `BLESS=1 cargo test -p kinds definitions` writes this file.
+# A cluster that has Istio's own CRDs keeps them (docs/install.md).
 #
 # Unknown fields are preserved: pruning a misspelt `principals` would make its rule match every client.
 # admission.yaml rejects such a field. If one is stored, it grants nothing and is reported in the object's status.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: authorizationpolicies.security.istio.io
@@ -291,6 +293,8 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: peerauthentications.security.istio.io
@@ -408,6 +412,8 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: serviceentries.networking.istio.io
@@ -591,6 +597,8 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: workloadentries.networking.istio.io

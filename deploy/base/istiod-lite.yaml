@@ -1,4 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
+# Generated from deploy/chart: `BLESS=1 cargo test -p chart` writes this file.
 # The control plane. It uses Istio's object names, because proxies, tools and dashboards depend on them.
 apiVersion: v1
 kind: ServiceAccount
@@ -233,8 +234,8 @@ spec:
   selector:
     matchLabels: {app: istiod}
 ---
-# If the cluster enforces NetworkPolicy: proxies can reach the authenticated port, and only this namespace can reach
-# metrics. Kubelets probe from the node and need no rule. For a Prometheus in another namespace, see docs/guides/telemetry.md.
+# If the cluster enforces NetworkPolicy: proxies can reach the authenticated port, and only this namespace and the peers in
+# `istiod.scrapeFrom` can reach metrics. Kubelets probe from the node and need no rule.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -264,7 +265,9 @@ spec:
   replicas: 2
   strategy:
     type: RollingUpdate
-    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+    rollingUpdate:
+      maxSurge: 1
+      maxUnavailable: 0
   selector:
     matchLabels: {app: istiod}
   template:
@@ -274,44 +277,38 @@ spec:
         istio: pilot
         istio.io/dataplane-mode: none
         sidecar.istio.io/inject: "false"
-      annotations:
-        prometheus.io/scrape: "true"
-        prometheus.io/port: "15014"
+      annotations: {"prometheus.io/port":"15014","prometheus.io/scrape":"true"}
     spec:
       serviceAccountName: istiod
       # Under node pressure, other pods are evicted first: without the control plane, new pods get no certificate.
-      priorityClassName: system-cluster-critical
+      priorityClassName: "system-cluster-critical"
       securityContext:
         runAsNonRoot: true
         runAsUser: 1337
         runAsGroup: 1337
         fsGroup: 1337
         seccompProfile: {type: RuntimeDefault}
+      # `matchLabelKeys` ignores the pods that a rollout replaces. Otherwise all new pods may land on one node.
       topologySpreadConstraints:
-      - maxSkew: 1
-        topologyKey: kubernetes.io/hostname
-        whenUnsatisfiable: ScheduleAnyway
-        # Ignores the pods that a rollout replaces. Otherwise all new pods may land on one node.
-        matchLabelKeys: [pod-template-hash]
-        labelSelector:
-          matchLabels: {app: istiod}
-      nodeSelector: {kubernetes.io/os: linux}
+      - {"labelSelector":{"matchLabels":{"app":"istiod"}},"matchLabelKeys":["pod-template-hash"],"maxSkew":1,"topologyKey":"kubernetes.io/hostname","whenUnsatisfiable":"ScheduleAnyway"}
+      nodeSelector: {"kubernetes.io/os":"linux"}
+      tolerations:
+      # The control plane needs no capture. If it waited for the node agent, all replicas would start on the first ready node.
+      - {key: "cni.istio.io/not-ready", operator: Exists}
       containers:
       - name: discovery
-        image: registry.invalid/culvert/istiod-lite:0.2.0
+        image: "registry.invalid/culvert/istiod-lite:0.2.0"
         args:
         - --source=kubernetes
         - --state=/var/lib/istiod-lite
         # The debug pages expose the mesh topology, so they need access to the pod, such as `kubectl port-forward`.
         - --admin=127.0.0.1:8080
         env:
-        # This replica's holder identity in the Lease.
-        - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-        # The image deployed for Gateways of class istio-waypoint and istio.
-        - {name: WAYPOINT_IMAGE, value: "registry.invalid/culvert/waypoint:0.2.0"}
-        - {name: RUST_LOG, value: info}
-        - {name: RUST_BACKTRACE, value: "1"}
-        - {name: LOG_FORMAT, value: json}
+        - {"name":"POD_NAME","valueFrom":{"fieldRef":{"fieldPath":"metadata.name"}}}
+        - {"name":"WAYPOINT_IMAGE","value":"registry.invalid/culvert/waypoint:0.2.0"}
+        - {"name":"RUST_LOG","value":"info"}
+        - {"name":"RUST_BACKTRACE","value":"1"}
+        - {"name":"LOG_FORMAT","value":"json"}
         ports:
         - {name: grpc, containerPort: 15012}
         - {name: http, containerPort: 15014}
@@ -334,8 +331,8 @@ spec:
           timeoutSeconds: 10
           failureThreshold: 4
         resources:
-          requests: {cpu: 100m, memory: 256Mi}
-          limits: {memory: 1Gi}
+          requests: {"cpu":"100m","memory":"256Mi"}
+          limits: {"memory":"1Gi"}
         securityContext:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true

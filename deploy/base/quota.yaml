@@ -1,4 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
+# Generated from deploy/chart: `BLESS=1 cargo test -p chart` writes this file.
 # GKE admits pods of the two critical priority classes only in a namespace that has a quota for them. The limit should never
 # be reached: it allows three pods on each of 15,000 nodes, plus the control plane.
 apiVersion: v1

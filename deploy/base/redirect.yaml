@@ -1,4 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
+# Generated from deploy/chart: `BLESS=1 cargo test -p chart` writes this file.
 # The node agent. It replaces Istio's istio-cni and uses the same names, because the CNI plugin never blocks a pod whose
 # name starts with istio-cni-node-.
 apiVersion: v1
@@ -144,26 +145,24 @@ metadata:
 spec:
   selector:
     matchLabels: {k8s-app: istio-cni-node}
-  # One node at a time, without surge: the ports and sockets belong to the node. Pods stay captured during the update.
+  # Without surge: the ports and sockets belong to the node. Pods stay captured during the update.
   updateStrategy:
     type: RollingUpdate
-    rollingUpdate: {maxUnavailable: 1}
+    rollingUpdate: {"maxUnavailable":1}
   template:
     metadata:
       labels:
         k8s-app: istio-cni-node
         istio.io/dataplane-mode: none
         sidecar.istio.io/inject: "false"
-      annotations:
-        prometheus.io/scrape: "true"
-        prometheus.io/port: "15014"
+      annotations: {"prometheus.io/port":"15014","prometheus.io/scrape":"true"}
     spec:
       serviceAccountName: istio-cni
-      priorityClassName: system-node-critical
+      priorityClassName: "system-node-critical"
       # The agent programs the host's rules, and its own start must not depend on a CNI plugin.
       hostNetwork: true
       terminationGracePeriodSeconds: 30
-      nodeSelector: {kubernetes.io/os: linux}
+      nodeSelector: {"kubernetes.io/os":"linux"}
       tolerations:
       - {effect: NoSchedule, operator: Exists}
       - {effect: NoExecute, operator: Exists}
@@ -174,7 +173,7 @@ spec:
         appArmorProfile: {type: Unconfined}
       containers:
       - name: install-cni
-        image: registry.invalid/culvert/redirect:0.2.0
+        image: "registry.invalid/culvert/redirect:0.2.0"
         args:
         - --source=kubernetes
         - --node-name=$(NODE_NAME)
@@ -187,13 +186,12 @@ spec:
         - --health=127.0.0.1:8000
         - --monitoring=[::]:15014
         env:
-        - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-        - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
-        # Probes keep the node's source address. `rewritten` is Istio's method, and the fallback if the kernel cannot tag.
-        - {name: KUBELET_PROBES, value: tagged}
-        - {name: RUST_LOG, value: info}
-        - {name: RUST_BACKTRACE, value: "1"}
-        - {name: LOG_FORMAT, value: json}
+        - {"name":"NODE_NAME","valueFrom":{"fieldRef":{"fieldPath":"spec.nodeName"}}}
+        - {"name":"POD_NAMESPACE","valueFrom":{"fieldRef":{"fieldPath":"metadata.namespace"}}}
+        - {"name":"KUBELET_PROBES","value":"tagged"}
+        - {"name":"RUST_LOG","value":"info"}
+        - {"name":"RUST_BACKTRACE","value":"1"}
+        - {"name":"LOG_FORMAT","value":"json"}
         ports:
         - {name: metrics, containerPort: 15014}
         readinessProbe:
@@ -204,7 +202,7 @@ spec:
           timeoutSeconds: 10
           failureThreshold: 4
         resources:
-          requests: {cpu: 100m, memory: 100Mi}
+          requests: {"cpu":"100m","memory":"100Mi"}
         securityContext:
           runAsUser: 0
           runAsGroup: 0
@@ -223,7 +221,7 @@ spec:
         - {name: cni-bin, mountPath: /host/opt/cni/bin}
         - {name: proc, mountPath: /host/proc, readOnly: true}
         # Network namespaces that the runtime creates later must be visible too.
-        - {name: netns, mountPath: /host/var/run/netns, mountPropagation: HostToContainer}
+        - {name: netns, mountPath: "/host/var/run/netns", mountPropagation: HostToContainer}
       volumes:
       # The CNI plugin's socket, and persisted pod state.
       - name: run
@@ -232,10 +230,10 @@ spec:
         hostPath: {path: /var/run/ztunnel, type: DirectoryOrCreate}
       # The default paths of most clusters; docs/platforms.md lists the others.
       - name: cni-net
-        hostPath: {path: /etc/cni/net.d, type: DirectoryOrCreate}
+        hostPath: {path: "/etc/cni/net.d", type: DirectoryOrCreate}
       - name: cni-bin
-        hostPath: {path: /opt/cni/bin, type: DirectoryOrCreate}
+        hostPath: {path: "/opt/cni/bin", type: DirectoryOrCreate}
       - name: proc
         hostPath: {path: /proc, type: Directory}
       - name: netns
-        hostPath: {path: /var/run/netns, type: DirectoryOrCreate}
+        hostPath: {path: "/var/run/netns", type: DirectoryOrCreate}

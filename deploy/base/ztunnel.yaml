@@ -1,4 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
+# Generated from deploy/chart: `BLESS=1 cargo test -p chart` writes this file.
 # The node proxy. It makes no requests to the API server, so its service account has no role.
 apiVersion: v1
 kind: ServiceAccount
@@ -23,22 +24,20 @@ spec:
   minReadySeconds: 5
   updateStrategy:
     type: RollingUpdate
-    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+    rollingUpdate: {"maxSurge":1,"maxUnavailable":0}
   template:
     metadata:
       labels:
         app: ztunnel
         istio.io/dataplane-mode: none
         sidecar.istio.io/inject: "false"
-      annotations:
-        prometheus.io/scrape: "true"
-        prometheus.io/port: "15020"
+      annotations: {"prometheus.io/port":"15020","prometheus.io/scrape":"true"}
     spec:
       serviceAccountName: ztunnel
-      priorityClassName: system-node-critical
+      priorityClassName: "system-node-critical"
       # The time to move open connections to the new pod, and to drain those that cannot move.
       terminationGracePeriodSeconds: 30
-      nodeSelector: {kubernetes.io/os: linux}
+      nodeSelector: {"kubernetes.io/os":"linux"}
       # Pods of the mesh may run on any node.
       tolerations:
       - {effect: NoSchedule, operator: Exists}
@@ -48,28 +47,27 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
       - name: istio-proxy
-        image: registry.invalid/culvert/ztunnel:0.2.0
+        image: "registry.invalid/culvert/ztunnel:0.2.0"
         args: [proxy, ztunnel]
         env:
-        - {name: CA_ADDRESS, value: "istiod.istio-system.svc:15012"}
-        - {name: XDS_ADDRESS, value: "istiod.istio-system.svc:15012"}
-        - {name: CA_ROOT_CA, value: /var/run/secrets/istio/root-cert.pem}
-        - {name: XDS_ROOT_CA, value: /var/run/secrets/istio/root-cert.pem}
-        - {name: CRL_PATH, value: /var/run/secrets/istio/crl/ca-crl.pem}
-        - {name: AUTH_TOKEN, value: /var/run/secrets/tokens/istio-token}
-        - {name: INPOD_UDS, value: /var/run/ztunnel/ztunnel.sock}
-        - {name: ISTIO_META_CLUSTER_ID, value: Kubernetes}
-        - {name: ISTIO_META_ENABLE_HBONE, value: "true"}
-        # Must match terminationGracePeriodSeconds.
-        - {name: TERMINATION_GRACE_PERIOD_SECONDS, value: "30"}
-        - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-        - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
-        - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-        - {name: INSTANCE_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
-        - {name: ZTUNNEL_RESOURCE_CPU_REQUEST, valueFrom: {resourceFieldRef: {resource: requests.cpu}}}
-        - {name: RUST_LOG, value: info}
-        - {name: RUST_BACKTRACE, value: "1"}
-        - {name: LOG_FORMAT, value: json}
+        - {"name":"CA_ADDRESS","value":"istiod.istio-system.svc:15012"}
+        - {"name":"XDS_ADDRESS","value":"istiod.istio-system.svc:15012"}
+        - {"name":"CA_ROOT_CA","value":"/var/run/secrets/istio/root-cert.pem"}
+        - {"name":"XDS_ROOT_CA","value":"/var/run/secrets/istio/root-cert.pem"}
+        - {"name":"CRL_PATH","value":"/var/run/secrets/istio/crl/ca-crl.pem"}
+        - {"name":"AUTH_TOKEN","value":"/var/run/secrets/tokens/istio-token"}
+        - {"name":"INPOD_UDS","value":"/var/run/ztunnel/ztunnel.sock"}
+        - {"name":"ISTIO_META_CLUSTER_ID","value":"Kubernetes"}
+        - {"name":"ISTIO_META_ENABLE_HBONE","value":"true"}
+        - {"name":"TERMINATION_GRACE_PERIOD_SECONDS","value":"30"}
+        - {"name":"POD_NAME","valueFrom":{"fieldRef":{"fieldPath":"metadata.name"}}}
+        - {"name":"POD_NAMESPACE","valueFrom":{"fieldRef":{"fieldPath":"metadata.namespace"}}}
+        - {"name":"NODE_NAME","valueFrom":{"fieldRef":{"fieldPath":"spec.nodeName"}}}
+        - {"name":"INSTANCE_IP","valueFrom":{"fieldRef":{"fieldPath":"status.podIP"}}}
+        - {"name":"ZTUNNEL_RESOURCE_CPU_REQUEST","valueFrom":{"resourceFieldRef":{"resource":"requests.cpu"}}}
+        - {"name":"RUST_LOG","value":"info"}
+        - {"name":"RUST_BACKTRACE","value":"1"}
+        - {"name":"LOG_FORMAT","value":"json"}
         ports:
         - {name: ztunnel-stats, containerPort: 15020}
         - {name: ready, containerPort: 15021}
@@ -80,7 +78,7 @@ spec:
           failureThreshold: 15
         # No liveness probe: a restart would reset every connection on the node.
         resources:
-          requests: {cpu: 200m, memory: 512Mi}
+          requests: {"cpu":"200m","memory":"512Mi"}
         securityContext:
           # Root, to hold the capabilities. Istio's group ID identifies the proxy's traffic.
           runAsUser: 0

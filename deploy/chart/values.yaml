@@ -99,11 +99,38 @@ seLinuxOptions: {}
 # Istio's `global.*` values: docs/install-options.md lists the supported ones. Helm prints a warning for every other one.
 
 # A `nodeSelector` adds to kubernetes.io/os=linux. The `tolerations` of a DaemonSet replace its default, which tolerates all
-# taints. A pod of the mesh must not run on a node that lacks the node agent or ztunnel. `env` adds environment variables
-# that have no value of their own here, such as the node agent's AMBIENT_DNS_CAPTURE.
+# taints. A pod of the mesh must not run on a node that lacks the node agent or ztunnel. `env` sets environment variables
+# (docs/reference/settings.md), such as the node agent's AMBIENT_DNS_CAPTURE, and replaces the chart's own of the same name.
 istiod:
   # All replicas serve; only the leader writes. With one replica, the PodDisruptionBudget does not block node drains.
   replicas: 2
+  # Whether a HorizontalPodAutoscaler sets the number of replicas instead. It needs the cluster's metrics API.
+  autoscaleEnabled: false
+  # autoscaleMin: 2
+  # autoscaleMax: 5
+  # autoscaleBehavior: {}
+  # cpu: {targetAverageUtilization: 80}
+  # memory: {}
+  # Numbers or percentages. With a required podAntiAffinity and several replicas, rollingMaxUnavailable defaults to 1.
+  # rollingMaxSurge: 1
+  # rollingMaxUnavailable: 0
+  # The replicas prefer different nodes; a constraint with the key kubernetes.io/hostname replaces that. One without a
+  # labelSelector counts the replicas of the same version.
+  topologySpreadConstraints: []
+  # Default: system-cluster-critical.
+  priorityClassName: ""
+  # The start-up taint that the node agent removes from its node (docs/platforms.md).
+  taint: {name: cni.istio.io/not-ready}
+  # NetworkPolicy peers that may read the metrics port, besides the pods of istio-system:
+  #   - namespaceSelector: {matchLabels: {kubernetes.io/metadata.name: monitoring}}
+  scrapeFrom: []
+  # PEM certificates to trust, besides the system's, when fetching JWKS and Wasm modules.
+  jwksResolverExtraRootCA: ""
+  # Whether the Secrets that Gateways and plugins refer to are watched instead of polled. The control plane then has the
+  # right to watch all Secrets (docs/security.md).
+  watchSecrets: false
+  volumes: []
+  volumeMounts: []
   requests: {cpu: 100m, memory: 256Mi}
   # With the default memory request, the memory limit defaults to 1Gi, meant for up to 50,000 pods and 500 proxies. With another
   # request there is none unless you set one.
@@ -125,6 +152,11 @@ cni:
   hostNetwork: true
   healthPort: 8000
   metricsPort: 15014
+  # maxUnavailable is a number or a percentage. A node starts no pods while its agent is replaced. With the type OnDelete, an
+  # upgrade replaces no pod.
+  updateStrategy: {type: RollingUpdate, rollingUpdate: {maxUnavailable: 1}}
+  # Default: system-node-critical.
+  priorityClassName: ""
   requests: {cpu: 100m, memory: 100Mi}
   limits: {}
   nodeSelector: {}
@@ -137,6 +169,16 @@ cni:
 ztunnel:
   # The time that a terminating pod has to move its connections to the new pod, and to drain those that cannot move.
   gracePeriodSeconds: 30
+  # maxSurge is the number or percentage of nodes that are upgraded at a time. Connections move only to a pod that already
+  # runs, so with `maxSurge: 0` or the type OnDelete, replacing a pod resets those of its node.
+  updateStrategy: {type: RollingUpdate, rollingUpdate: {maxSurge: 1, maxUnavailable: 0}}
+  # Default: system-node-critical.
+  priorityClassName: ""
+  # The pod's resolver settings, which ztunnel also uses for the DNS queries that it forwards.
+  dnsPolicy: ""
+  dnsConfig: {}
+  volumes: []
+  volumeMounts: []
   requests: {cpu: 200m, memory: 512Mi}
   limits: {}
   nodeSelector: {}

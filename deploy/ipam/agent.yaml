@@ -1,4 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
+# Generated from deploy/chart: `BLESS=1 cargo test -p chart` writes this file.
 # The agent that assigns pod addresses and installs the primary CNI plugin.
 apiVersion: v1
 kind: ServiceAccount
@@ -118,15 +119,13 @@ spec:
         app: ipam-agent
         istio.io/dataplane-mode: none
         sidecar.istio.io/inject: "false"
-      annotations:
-        prometheus.io/scrape: "true"
-        prometheus.io/port: "9962"
+      annotations: {"prometheus.io/port":"9962","prometheus.io/scrape":"true"}
     spec:
       serviceAccountName: ipam-agent
       priorityClassName: system-node-critical
       # The agent programs the host's routes, and starts before the node has a pod network.
       hostNetwork: true
-      nodeSelector: {kubernetes.io/os: linux}
+      nodeSelector: {"kubernetes.io/os":"linux"}
       tolerations:
       - {effect: NoSchedule, operator: Exists}
       - {effect: NoExecute, operator: Exists}
@@ -135,20 +134,19 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
       - name: ipam
-        image: registry.invalid/culvert/ipam:0.2.0
+        image: "registry.invalid/culvert/ipam:0.2.0"
         args: [agent]
         env:
-        - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-        - {name: CILIUM_IPAM, value: cluster-pool}
-        - {name: CILIUM_WRITE_CNI_CONF_WHEN_READY, value: /host/etc/cni/net.d/10-culvert.conflist}
-        - {name: CILIUM_CNI_BIN_DIR, value: /host/opt/cni/bin}
-        - {name: CILIUM_PROCFS, value: /host/proc}
-        # The admin port lists the owner of each address, so it needs access to the node or `kubectl port-forward`.
-        - {name: ADMIN_ADDRESS, value: "127.0.0.1:9879"}
-        - {name: CILIUM_PROMETHEUS_SERVE_ADDR, value: "[::]:9962"}
-        - {name: RUST_LOG, value: info}
-        - {name: RUST_BACKTRACE, value: "1"}
-        - {name: LOG_FORMAT, value: json}
+        - {"name":"NODE_NAME","valueFrom":{"fieldRef":{"fieldPath":"spec.nodeName"}}}
+        - {"name":"CILIUM_CNI_BIN_DIR","value":"/host/opt/cni/bin"}
+        - {"name":"CILIUM_PROCFS","value":"/host/proc"}
+        - {"name":"ADMIN_ADDRESS","value":"127.0.0.1:9879"}
+        - {"name":"CILIUM_PROMETHEUS_SERVE_ADDR","value":"[::]:9962"}
+        - {"name":"RUST_LOG","value":"info"}
+        - {"name":"RUST_BACKTRACE","value":"1"}
+        - {"name":"LOG_FORMAT","value":"json"}
+        - {"name":"CILIUM_IPAM","value":"cluster-pool"}
+        - {"name":"CILIUM_WRITE_CNI_CONF_WHEN_READY","value":"/host/etc/cni/net.d/10-culvert.conflist"}
         ports:
         - {name: admin, containerPort: 9879}
         - {name: metrics, containerPort: 9962}
@@ -162,7 +160,7 @@ spec:
           timeoutSeconds: 10
           failureThreshold: 4
         resources:
-          requests: {cpu: 10m, memory: 32Mi}
+          requests: {"cpu":"10m","memory":"32Mi"}
         securityContext:
           runAsUser: 0
           runAsGroup: 0
@@ -186,14 +184,14 @@ spec:
       - name: run
         hostPath: {path: /var/run/cilium, type: DirectoryOrCreate}
       - name: cni-net
-        hostPath: {path: /etc/cni/net.d, type: DirectoryOrCreate}
+        hostPath: {path: "/etc/cni/net.d", type: DirectoryOrCreate}
       - name: cni-bin
-        hostPath: {path: /opt/cni/bin, type: DirectoryOrCreate}
+        hostPath: {path: "/opt/cni/bin", type: DirectoryOrCreate}
       # Shows whether the plugin host-local has assigned addresses on this node.
       - name: cni-state
         hostPath: {path: /var/lib/cni, type: DirectoryOrCreate}
       - name: netns
-        hostPath: {path: /var/run/netns, type: DirectoryOrCreate}
+        hostPath: {path: "/var/run/netns", type: DirectoryOrCreate}
       # Turns on forwarding. The container's own /proc/sys is read-only.
       - name: sysctl
         hostPath: {path: /proc/sys/net, type: Directory}

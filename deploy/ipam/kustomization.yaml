@@ -1,6 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
 # Turns on pod addresses in the mode cluster-pool, and LoadBalancer addresses: see docs/reference/ipam.md.
-# The chart is generated from the resources: run `BLESS=1 cargo test -p e2e --lib chart` after changing one.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 components:

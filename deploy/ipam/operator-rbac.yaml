@@ -1,4 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
+# Generated from deploy/chart: `BLESS=1 cargo test -p chart` writes this file.
 # The operator's rights for pod addresses.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole

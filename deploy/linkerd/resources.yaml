@@ -1,4 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
+# Generated from deploy/chart: `BLESS=1 cargo test -p chart` writes this file.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:
@@ -45,7 +46,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: istiod-linkerd
-  namespace: linkerd
+  namespace: "linkerd"
   labels: {app: istiod}
 rules:
 # The CA signs with Linkerd's issuer. The base role already allows reading the trust anchors' ConfigMap by name.
@@ -58,7 +59,7 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: istiod-linkerd
-  namespace: linkerd
+  namespace: "linkerd"
   labels: {app: istiod}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: istiod-linkerd}
 subjects:

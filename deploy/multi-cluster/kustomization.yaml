@@ -1,6 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
 # Turns on multi-cluster support. The overlay provides the ConfigMap culvert-cluster: see docs/install-options.md.
-# The chart is generated from rbac.yaml: run `BLESS=1 cargo test -p e2e --lib chart` after changing it.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources:

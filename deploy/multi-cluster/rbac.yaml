@@ -1,4 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
+# Generated from deploy/chart: `BLESS=1 cargo test -p chart` writes this file.
 # Other clusters read this one as this account. `ambient cluster link` creates its token.
 apiVersion: v1
 kind: ServiceAccount

@@ -5,6 +5,8 @@
 mod embedded;
 mod ipam;
 mod pod_settings;
+mod rights;
+mod rollout;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -139,18 +141,6 @@ fn has_unique_names(list: &[Value]) -> bool {
     names.len() == list.len()
 }
 
-/// Adds the annotation with which Helm leaves CRDs in place. Returns their number.
-fn keep_crds(objects: &mut Objects) -> usize {
-    let mut crds = 0;
-    for object in objects.values_mut() {
-        if object["kind"] == "CustomResourceDefinition" {
-            object["metadata"]["annotations"] = json!({"helm.sh/resource-policy": "keep"});
-            crds += 1;
-        }
-    }
-    crds
-}
-
 #[test]
 fn kustomize_and_helm_render_the_same_objects() -> Result<()> {
     let kustomized = kustomized(Path::new(DEPLOY))?;
@@ -162,7 +152,6 @@ fn kustomize_and_helm_render_the_same_objects() -> Result<()> {
     expected
         .remove("Namespace /istio-system")
         .context("no Namespace")?;
-    assert_eq!(keep_crds(&mut expected), 16, "each CRD occurs once");
     let rendered = helm(&[])?;
     assert_eq!(changes(&expected, &rendered), BTreeMap::new());
     assert_eq!(rendered.len(), expected.len());
@@ -372,7 +361,13 @@ fn placement_limits_and_pull_settings_reach_the_pods() -> Result<()> {
         let objects = helm(&[&format!("{name}.tolerations[0].key=own")])?;
         let (object, pointer) = pod.rsplit_once(' ').context("no pointer")?;
         let tolerations = objects[object].pointer(&format!("{pointer}/tolerations"));
-        assert_eq!(tolerations, Some(&json!([{"key": "own"}])), "{name}");
+        let expected = match name {
+            "istiod" => {
+                json!([{"key": "cni.istio.io/not-ready", "operator": "Exists"}, {"key": "own"}])
+            }
+            _ => json!([{"key": "own"}]),
+        };
+        assert_eq!(tolerations, Some(&expected), "{name}");
     }
     let variable = |container, name, value| {
         (
@@ -491,42 +486,12 @@ fn a_global_value_that_has_no_effect_gets_a_warning() -> Result<()> {
 #[test]
 fn kustomize_and_helm_render_the_same_side_by_side_install() -> Result<()> {
     let all_nodes = Path::new(DEPLOY).join("side-by-side-all-nodes");
-    if std::env::vars().any(|(name, _)| name == "BLESS") {
-        let mut arguments = vec![
-            "template",
-            "culvert",
-            CHART,
-            "--namespace=istio-system",
-            "--set=revision=culvert,allNodes=true",
-        ];
-        arguments.extend([
-            "-stemplates/istiod-lite.yaml",
-            "-stemplates/redirect.yaml",
-            "-stemplates/ztunnel.yaml",
-        ]);
-        let text = Helm.run(tempfile::tempdir()?.path(), &arguments)?;
-        let lines = text
-            .lines()
-            .filter(|line| !line.trim_start().starts_with('#'));
-        let header = "# SPDX-License-Identifier: Apache-2.0\n\
-                      # Generated from deploy/chart: `BLESS=1 scripts/test -p e2e --test render` writes this file.\n";
-        std::fs::write(
-            all_nodes.join("renamed.yaml"),
-            format!("{header}{}\n", lines.collect::<Vec<_>>().join("\n")),
-        )?;
-    }
     for (dir, values) in [
         (all_nodes, "revision=culvert,allNodes=true"),
         (Path::new(DEPLOY).join("side-by-side"), "revision=culvert"),
     ] {
-        let mut expected = kustomized(&dir)?;
-        assert_eq!(keep_crds(&mut expected), 1, "only Culvert's own CRD");
-        let changed = changes(&helm(&[values])?, &expected);
-        assert_eq!(
-            changed,
-            BTreeMap::new(),
-            "BLESS=1 scripts/test -p e2e --test render"
-        );
+        let changed = changes(&helm(&[values])?, &kustomized(&dir)?);
+        assert_eq!(changed, BTreeMap::new(), "{values}");
     }
     Ok(())
 }
@@ -659,6 +624,29 @@ fn invalid_values_are_rejected_by_name() -> Result<()> {
         ("image.pullPolicy=always", "/image/pullPolicy"),
         ("cni.tolerations[0].keys=a", "keys"),
         ("seLinuxOptions.kind=spc_t", "kind"),
+        ("cni.updateStrategy.rollingUpdate.maxSurge=1", "maxSurge"),
+        (
+            "ztunnel.updateStrategy.rollingUpdate.maxSurge=half",
+            "maxSurge",
+        ),
+        ("ztunnel.updateStrategy.type=Recreate", "/type"),
+        ("istiod.taint.name=a\"b", "/istiod/taint/name"),
+        (
+            "istiod.autoscaleEnabled=true,istiod.autoscaleMin=6",
+            "at most istiod.autoscaleMax",
+        ),
+        (
+            "istiod.jwksResolverExtraRootCA=roots.pem",
+            "jwksResolverExtraRootCA",
+        ),
+        (
+            "istiod.jwksResolverExtraRootCA=-----BEGIN PRIVATE KEY-----",
+            "has a private key",
+        ),
+        (
+            "istiod.watchSecrets=true,ingress=false",
+            "needs ingress=true",
+        ),
     ] {
         let error = helm(&[value]).err().context(value)?.to_string();
         ensure!(error.contains(expected), "{value}: {error}");
@@ -786,21 +774,6 @@ fn linkerd_support_adds_the_same_objects_with_helm_and_kustomize_and_nothing_whe
     let text = serde_json::to_string(&off)?.to_lowercase();
     assert!(!text.contains("linkerd") && !text.contains("l5d"));
     check(&["linkerd.injectEnrols=true,linkerd.namespace=l5d"], &[])?;
-
-    let rules = &chart["ClusterRole /istiod-linkerd"]["rules"];
-    for kind in cluster::Kind::LINKERD {
-        let lists = |rule: &Value, field: &str, item: &str| {
-            rule[field]
-                .as_array()
-                .is_some_and(|items| items.contains(&json!(item)))
-        };
-        let grants = |rule: &Value| {
-            lists(rule, "apiGroups", kind.group())
-                && lists(rule, "resources", kind.plural())
-                && lists(rule, "verbs", "watch")
-        };
-        assert!(rules.as_array().into_iter().flatten().any(grants), "{kind}");
-    }
 
     // Each of Linkerd's names leads to a headless Service with only the port that sidecars dial.
     let takeover = std::fs::read_to_string(format!("{DEPLOY}/linkerd/takeover.yaml"))?;

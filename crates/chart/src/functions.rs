@@ -16,7 +16,7 @@ type Group = fn(&str, &[Value]) -> Option<Value>;
 const GROUPS: [(Group, &str); 4] = [
     (
         on_values,
-        "add deepCopy default empty fromJson int kindIs ternary toJson toString toYaml",
+        "add deepCopy default empty fromJson fromYamlArray int kindIs ternary toJson toString toYaml",
     ),
     (
         on_text,
@@ -58,6 +58,7 @@ fn on_values(name: &str, arguments: &[Value]) -> Option<Value> {
         ("default", [default, ..]) => default.clone(),
         ("empty", [value]) => Bool(!value.is_truthy()),
         ("fromJson", [json]) => from_json(&serde_json::from_str(json.as_str()?).ok()?),
+        ("fromYamlArray", [yaml]) => from_json(&crate::documents(yaml.as_str()?).ok()?.pop()?),
         ("int", [value]) => Int(integer(value)),
         ("kindIs", [kind, value]) => Bool(matches!(
             (kind.as_str()?, value),

@@ -2,9 +2,12 @@
 //! Renders `deploy/chart` as Helm does, so that `ambient install` needs no Helm. Pure.
 //!
 //! `values` merges what the user gives, `schema` validates it, and `functions` has those of Helm's template functions
-//! that the chart uses. The lab's test `render` compares the results with Helm's.
+//! that the chart uses. The lab's test `render` compares the results with Helm's. The test in `plain_manifests` renders
+//! the resources of `deploy/base` and of the kustomize components.
 
 mod functions;
+#[cfg(test)]
+mod plain_manifests;
 mod schema;
 mod values;
 
@@ -126,9 +129,12 @@ pub fn gateway_api() -> impl Iterator<Item = &'static str> {
 /// # Errors
 /// It is not YAML.
 pub fn documents(yaml: &str) -> Result<Vec<Value>, Error> {
-    let documents: Vec<Value> = serde_saphyr::from_multiple(yaml).map_err(|error| {
-        Error::Syntax(error.render_with_formatter(&serde_saphyr::UserMessageFormatter))
-    })?;
+    // Helm and kubectl read YAML 1.1, in which a file mode such as `0440` is octal.
+    let options = serde_saphyr::options! { legacy_octal_numbers: true };
+    let documents: Vec<Value> =
+        serde_saphyr::from_multiple_with_options(yaml, options).map_err(|error| {
+            Error::Syntax(error.render_with_formatter(&serde_saphyr::UserMessageFormatter))
+        })?;
     Ok(documents
         .into_iter()
         .filter(|document| !document.is_null())
@@ -224,6 +230,19 @@ fn engine(shared: &Arc<OnceLock<Template>>, lookup: Lookup) -> Result<Template, 
 
 #[cfg(test)]
 mod tests {
+    #[test]
+    fn a_file_mode_is_octal() {
+        assert_eq!(super::documents("mode: 0440").unwrap()[0]["mode"], 288);
+    }
+
+    #[test]
+    fn the_chart_has_the_version_of_the_package() {
+        let chart = super::documents(include_str!("../../../deploy/chart/Chart.yaml")).unwrap();
+        for key in ["version", "appVersion"] {
+            assert_eq!(chart[0][key], env!("CARGO_PKG_VERSION"), "{key}");
+        }
+    }
+
     #[test]
     fn no_template_relies_on_a_change_in_place() {
         for (name, source) in super::TEMPLATES {

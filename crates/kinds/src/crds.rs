@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Generates the CRDs of `deploy/base` from the Rust types, and checks that the files are up to date.
+//! Generates the CRDs of `deploy/chart` from the Rust types, and checks that the files are up to date.
 //!
-//! After an intended change, `BLESS=1 cargo test -p kinds definitions` regenerates the files.
+//! After an intended change, `BLESS=1 cargo test -p kinds definitions` regenerates the templates, and
+//! `BLESS=1 cargo test -p chart` then renders `deploy/base`.
 
 mod admission;
 mod linkerd;
@@ -25,41 +26,34 @@ use crate::object::Kind;
 use crate::parse::{self, Format, ParsedItem, null_fields};
 use crate::schema::OpenApiSchema;
 
-const DEPLOY_DIR: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/base");
+const TEMPLATES: &str = concat!(env!("CARGO_MANIFEST_DIR"), "/../../deploy/chart/templates");
 
-/// The name, header and CRDs of each file.
-fn files() -> [(&'static str, &'static str, Vec<Crd>); 3] {
-    [
-        ("crds.yaml", MESH_HEADER, mesh_crds()),
-        ("crds-traffic.yaml", TRAFFIC_HEADER, traffic_crds()),
-        ("crds-gateway.yaml", GATEWAY_HEADER, gateway_crds()),
-    ]
-}
+const TEMPLATE_HEADER: &str = "\
+{{- /* SPDX-License-Identifier: Apache-2.0 */ -}}
+{{- /* Generated from the types in crates/kinds: `BLESS=1 cargo test -p kinds definitions` writes this file. */ -}}
+";
+
+/// Istio's kinds are left out on request, and beside Istio. They are templates, because Helm never upgrades the directory `crds`.
+const IF_OWN_ISTIO_CRDS: &str =
+    "{{- if and .Values.crds (not (include \"culvert.settings\" . | fromJson).suffix) }}\n";
 
 const MESH_HEADER: &str = "\
-# SPDX-License-Identifier: Apache-2.0
 # CRDs for Istio's access control and external service kinds, limited to those that the control plane reads.
-# A cluster that has Istio's own CRDs keeps them (docs/install.md). Generated from the types in
-# crates/kinds, and checked by a test there: `BLESS=1 cargo test -p kinds definitions` writes this file.
+# A cluster that has Istio's own CRDs keeps them (docs/install.md).
 #
 # Unknown fields are preserved: pruning a misspelt `principals` would make its rule match every client.
 # admission.yaml rejects such a field. If one is stored, it grants nothing and is reported in the object's status.
 ";
 
 const TRAFFIC_HEADER: &str = "\
-# SPDX-License-Identifier: Apache-2.0
-# CRDs for the Istio kinds that configure L7 proxies. Generated from the types in crates/kinds, and checked by a test
-# there: `BLESS=1 cargo test -p kinds definitions` writes this file.
+# CRDs for the Istio kinds that configure L7 proxies.
 #
 # Unknown fields are preserved: pruning one could change the meaning of a rule. The control plane counts an unknown field
 # as an error in its rule, and reports it in the object's status.
 ";
 
-const GATEWAY_HEADER: &str = "\
-# SPDX-License-Identifier: Apache-2.0
-# The CRD of Culvert's own kind. A cluster that has Istio's CRDs needs it too. Generated from the types in crates/kinds,
-# and checked by a test there: `BLESS=1 cargo test -p kinds definitions` writes this file.
-";
+const GATEWAY_HEADER: &str =
+    "# The CRD of Culvert's own kind. A cluster that has Istio's CRDs needs it too.\n";
 
 struct Crd {
     kind: Kind,
@@ -319,7 +313,11 @@ impl Crd {
         let categories = Vec::from_iter(categories.into_iter().chain([group.replace('.', "-")]));
         json!({
             "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
-            "metadata": {"name": format!("{plural}.{group}"), "labels": {"app": "istiod"}},
+            "metadata": {
+                "name": format!("{plural}.{group}"), "labels": {"app": "istiod"},
+                // Deleting a CRD deletes all objects of its kind, so an uninstall must leave it.
+                "annotations": {"helm.sh/resource-policy": "keep"},
+            },
             "spec": {
                 "group": group, "scope": "Namespaced",
                 "names": {
@@ -404,7 +402,11 @@ fn every_field_of_the_samples_is_in_the_schema() {
         .iter()
         .flatten()
         .flat_map(|document| parse::parse(document.text, Format::Yaml));
-    let crds: Vec<Crd> = files().into_iter().flat_map(|file| file.2).collect();
+    let crds = Vec::from_iter(
+        [mesh_crds(), traffic_crds(), gateway_crds()]
+            .into_iter()
+            .flatten(),
+    );
     let mut kinds = BTreeSet::new();
     for item in items {
         let object = match item {
@@ -444,32 +446,48 @@ fn assert_in_schema(value: &Value, schema: &Value, path: &str) {
 
 #[test]
 fn deployed_custom_resource_definitions_match_the_types() {
-    let all = files().into_iter().flat_map(|file| file.2);
-    let policies = all.flat_map(|crd| admission::objects(crd.kind, &crd.spec));
-    let policies = policies.chain(admission::gateway_api_objects());
-    let crds = files().map(|(file, header, mut crds)| {
-        if header == TRAFFIC_HEADER {
-            crds.extend(reported_crds());
-        }
-        let objects = crds.iter().map(Crd::object);
-        (file, header, objects.collect::<Vec<_>>())
-    });
-    let policies = ("admission.yaml", admission::HEADER, policies.collect());
-    for (file, header, objects) in crds.into_iter().chain([policies]) {
-        assert_up_to_date(&format!("{DEPLOY_DIR}/{file}"), header, &objects);
+    let all = [mesh_crds(), traffic_crds(), gateway_crds()];
+    let policies = all.iter().flatten();
+    let policies = policies.flat_map(|crd| admission::objects(crd.kind, &crd.spec));
+    let policies = manifest(policies.chain(admission::gateway_api_objects()));
+
+    let [mesh, traffic, gateway] = all;
+    let mesh = manifest(mesh.iter().map(Crd::object));
+    let traffic = manifest(traffic.iter().chain(&reported_crds()).map(Crd::object));
+    let gateway = manifest(gateway.iter().map(Crd::object));
+    for (file, template) in [
+        ("admission.yaml", [admission::HEADER, &policies].concat()),
+        (
+            "crds.yaml",
+            [IF_OWN_ISTIO_CRDS, MESH_HEADER, &mesh, "{{- end }}\n"].concat(),
+        ),
+        (
+            "crds-traffic.yaml",
+            [IF_OWN_ISTIO_CRDS, TRAFFIC_HEADER, &traffic, "{{- end }}\n"].concat(),
+        ),
+        ("crds-gateway.yaml", [GATEWAY_HEADER, &gateway].concat()),
+    ] {
+        assert_up_to_date(
+            &format!("{TEMPLATES}/{file}"),
+            &format!("{TEMPLATE_HEADER}{template}"),
+        );
     }
 }
 
-fn assert_up_to_date(file: &str, header: &str, objects: &[Value]) {
-    let mut expected = header.to_owned();
-    for (position, object) in objects.iter().enumerate() {
+fn manifest(objects: impl Iterator<Item = Value>) -> String {
+    let mut text = String::new();
+    for (position, object) in objects.enumerate() {
         if position > 0 {
-            expected.push_str("---\n");
+            text.push_str("---\n");
         }
-        write_yaml(object, 0, &mut expected);
+        write_yaml(&object, 0, &mut text);
     }
+    text
+}
+
+fn assert_up_to_date(file: &str, expected: &str) {
     if std::env::vars().any(|(name, _)| name == "BLESS") {
-        std::fs::write(file, &expected).expect("written");
+        std::fs::write(file, expected).expect("written");
     }
     let actual = std::fs::read_to_string(file).unwrap_or_default();
     assert!(

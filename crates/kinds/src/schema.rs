@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Derives OpenAPI schemas from Rust types. The tests in `crds` use them to generate the CRDs of `deploy/base`.
+//! Derives OpenAPI schemas from Rust types. The tests in `crds` use them to generate the CRDs of `deploy/chart`.
 //!
 //! Unlike `schemars`, the schemas add no code outside tests.
 

@@ -54,6 +54,13 @@ release replaces with its own. */ -}}
 {{- $pullSecrets = append $pullSecrets (kindIs "map" . | ternary . (dict "name" .)).name }}
 {{- end }}
 
+{{- $defaultTaint := "cni.istio.io/not-ready" }}
+{{- $taint := (.Values.istiod.taint).name | default $defaultTaint }}
+
+{{- if and .Values.istiod.watchSecrets (eq (toString .Values.ingress) "false") }}
+{{- fail "istiod.watchSecrets needs ingress=true: without it, the control plane reads no Secrets of Gateways" }}
+{{- end }}
+
 {{- $multiCluster := (.Values.multiCluster).enabled | default false }}
 {{- $trustDomains := list }}
 {{- range $cluster, $domain := (.Values.multiCluster).trustDomains }}{{ $trustDomains = append $trustDomains (print $cluster "=" $domain) }}{{ end }}
@@ -68,6 +75,8 @@ release replaces with its own. */ -}}
   "healthPort" (.Values.cni.healthPort | default 8000)
   "metricsPort" (.Values.cni.metricsPort | default 15014)
   "seLinuxOptions" (.Values.seLinuxOptions | default (eq $platform "openshift" | ternary (dict "type" "spc_t") dict))
+  "taint" $taint
+  "customTaint" (ne $taint $defaultTaint | ternary $taint "")
   "pullSecrets" $pullSecrets
   "pullPolicy" (.Values.image.pullPolicy | default $global.imagePullPolicy)
   "clusterDomain" (.Values.clusterDomain | default ($global.proxy).clusterDomain)
@@ -93,12 +102,22 @@ WARNING: devices has no effect without l2announcements.enabled
 {{- if .Values.k8sClientRateLimit }}
 WARNING: k8sClientRateLimit has no effect: the agents do not limit their requests
 {{- end }}
+{{- $istiod := .Values.istiod }}
+{{- if $istiod.autoscaleEnabled }}
+{{- if ne (int $istiod.replicas) 2 }}
+WARNING: istiod.replicas has no effect with istiod.autoscaleEnabled; use istiod.autoscaleMin
+{{- end }}
+{{- else }}
+{{- range $key, $value := pick $istiod "autoscaleMin" "autoscaleMax" "autoscaleBehavior" "cpu" "memory" }}
+WARNING: istiod.{{ $key }} has no effect without istiod.autoscaleEnabled
+{{- end }}
+{{- end }}
 {{- range $class, $patches := .Values.gatewayClasses }}
 {{- if not (has $class (list "istio" "istio-waypoint" "istio-east-west")) }}
 WARNING: gatewayClasses.{{ $class }} is none of the built-in classes istio, istio-waypoint and istio-east-west
 {{- end }}
 {{- end }}
-{{- $supported := list "imagePullSecrets" "imagePullPolicy" "defaultNodeSelector" "defaultTolerations" "proxy.clusterDomain" "multiCluster.clusterName" }}
+{{- $supported := list "imagePullSecrets" "imagePullPolicy" "defaultNodeSelector" "defaultTolerations" "priorityClassName" "proxy.clusterDomain" "multiCluster.clusterName" }}
 {{- if (.Values.multiCluster).enabled }}{{ $supported = append $supported "network" }}{{ end }}
 {{- $platforms := list "eks" "gke" "aks" "k3s" "k3d" "microk8s" "minikube" "openshift" }}
 {{- $instead := dict "platform" (print "one of " (join ", " $platforms)) "hub" "image.registry" "tag" "image.tag" "trustDomain" "trustDomain" "network" "network, or set multiCluster.enabled" "multiCluster.enabled" "multiCluster.enabled" "logging" "logLevel" "defaultResources" "requests and limits of istiod, cni and ztunnel" }}

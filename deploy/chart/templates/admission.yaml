@@ -1,7 +1,7 @@
-# Generated from deploy/base/admission.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
-# SPDX-License-Identifier: Apache-2.0
+{{- /* SPDX-License-Identifier: Apache-2.0 */ -}}
+{{- /* Generated from the types in crates/kinds: `BLESS=1 cargo test -p kinds definitions` writes this file. */ -}}
 # Rejects Istio resources with unknown fields or invalid values. Stored objects are not changed, and their status,
-# their metadata and their deletion are not checked. `BLESS=1 cargo test -p kinds definitions` writes this file.
+# their metadata and their deletion are not checked.
 apiVersion: admissionregistration.k8s.io/v1
 kind: ValidatingAdmissionPolicy
 metadata:

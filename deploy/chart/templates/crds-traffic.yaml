@@ -1,17 +1,15 @@
-{{- $settings := include "culvert.settings" . | fromJson }}
-{{- $suffix := $settings.suffix }}
-{{- if and .Values.crds (not $suffix) }}
-# Generated from deploy/base/crds-traffic.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
-# SPDX-License-Identifier: Apache-2.0
-# CRDs for the Istio kinds that configure L7 proxies. Generated from the types in crates/kinds, and checked by a test
-# there: `BLESS=1 cargo test -p kinds definitions` writes this file.
+{{- /* SPDX-License-Identifier: Apache-2.0 */ -}}
+{{- /* Generated from the types in crates/kinds: `BLESS=1 cargo test -p kinds definitions` writes this file. */ -}}
+{{- if and .Values.crds (not (include "culvert.settings" . | fromJson).suffix) }}
+# CRDs for the Istio kinds that configure L7 proxies.
 #
 # Unknown fields are preserved: pruning one could change the meaning of a rule. The control plane counts an unknown field
 # as an error in its rule, and reports it in the object's status.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
-  annotations: {helm.sh/resource-policy: keep}
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: destinationrules.networking.istio.io
@@ -920,7 +918,8 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
-  annotations: {helm.sh/resource-policy: keep}
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: virtualservices.networking.istio.io
@@ -1525,7 +1524,8 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
-  annotations: {helm.sh/resource-policy: keep}
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: gateways.networking.istio.io
@@ -1724,7 +1724,8 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
-  annotations: {helm.sh/resource-policy: keep}
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: requestauthentications.security.istio.io
@@ -1900,7 +1901,8 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
-  annotations: {helm.sh/resource-policy: keep}
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: telemetries.telemetry.istio.io
@@ -2133,7 +2135,8 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
-  annotations: {helm.sh/resource-policy: keep}
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: wasmplugins.extensions.istio.io
@@ -2304,7 +2307,8 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
-  annotations: {helm.sh/resource-policy: keep}
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: trafficextensions.extensions.istio.io
@@ -2473,7 +2477,8 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
-  annotations: {helm.sh/resource-policy: keep}
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: envoyfilters.networking.istio.io
@@ -2539,7 +2544,8 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
-  annotations: {helm.sh/resource-policy: keep}
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: proxyconfigs.networking.istio.io
@@ -2605,7 +2611,8 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
-  annotations: {helm.sh/resource-policy: keep}
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: sidecars.networking.istio.io
@@ -2685,7 +2692,8 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
-  annotations: {helm.sh/resource-policy: keep}
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: workloadgroups.networking.istio.io

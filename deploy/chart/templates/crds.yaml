@@ -1,18 +1,16 @@
-{{- $settings := include "culvert.settings" . | fromJson }}
-{{- $suffix := $settings.suffix }}
-{{- if and .Values.crds (not $suffix) }}
-# Generated from deploy/base/crds.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
-# SPDX-License-Identifier: Apache-2.0
+{{- /* SPDX-License-Identifier: Apache-2.0 */ -}}
+{{- /* Generated from the types in crates/kinds: `BLESS=1 cargo test -p kinds definitions` writes this file. */ -}}
+{{- if and .Values.crds (not (include "culvert.settings" . | fromJson).suffix) }}
 # CRDs for Istio's access control and external service kinds, limited to those that the control plane reads.
-# A cluster that has Istio's own CRDs keeps them (docs/install.md). Generated from the types in
-# crates/kinds, and checked by a test there: `BLESS=1 cargo test -p kinds definitions` writes this file.
+# A cluster that has Istio's own CRDs keeps them (docs/install.md).
 #
 # Unknown fields are preserved: pruning a misspelt `principals` would make its rule match every client.
 # admission.yaml rejects such a field. If one is stored, it grants nothing and is reported in the object's status.
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
-  annotations: {helm.sh/resource-policy: keep}
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: authorizationpolicies.security.istio.io
@@ -296,7 +294,8 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
-  annotations: {helm.sh/resource-policy: keep}
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: peerauthentications.security.istio.io
@@ -414,7 +413,8 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
-  annotations: {helm.sh/resource-policy: keep}
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: serviceentries.networking.istio.io
@@ -598,7 +598,8 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
-  annotations: {helm.sh/resource-policy: keep}
+  annotations:
+    helm.sh/resource-policy: keep
   labels:
     app: istiod
   name: workloadentries.networking.istio.io

@@ -1,9 +1,10 @@
+{{- /* SPDX-License-Identifier: Apache-2.0 */ -}}
 {{- $settings := include "culvert.settings" . | fromJson }}
 {{- $suffix := $settings.suffix }}
 {{- $revision := $suffix | empty | ternary "" ", istio.io/rev: culvert" }}
 {{- $ingress := ne (toString .Values.ingress) "false" }}
-# Generated from deploy/base/istiod-lite.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
-# SPDX-License-Identifier: Apache-2.0
+{{- $autoscale := .Values.istiod.autoscaleEnabled | default false }}
+{{- $minReplicas := $autoscale | ternary (.Values.istiod.autoscaleMin | default 2) .Values.istiod.replicas | int }}
 # The control plane. It uses Istio's object names, because proxies, tools and dashboards depend on them.
 apiVersion: v1
 kind: ServiceAccount
@@ -127,6 +128,12 @@ rules:
 - apiGroups: [""]
   resources: [secrets]
   verbs: [get]
+{{- if .Values.istiod.watchSecrets }}
+# They are also watched, each by its name. RBAC cannot require that, so this right reveals all Secrets, as `list` would.
+- apiGroups: [""]
+  resources: [secrets]
+  verbs: [watch]
+{{- end }}
 - apiGroups: [gateway.networking.k8s.io]
   resources: [listenersets, referencegrants, udproutes]
   verbs: [list, watch]
@@ -239,12 +246,12 @@ metadata:
   labels: {app: istiod}
 spec:
   # With no replica, traffic continues, but new pods get no certificate.
-  minAvailable: {{ if gt (int .Values.istiod.replicas) 1 }}1{{ else }}0{{ end }}
+  minAvailable: {{ if gt $minReplicas 1 }}1{{ else }}0{{ end }}
   selector:
     matchLabels: {app: istiod{{ $revision }}}
 ---
-# If the cluster enforces NetworkPolicy: proxies can reach the authenticated port, and only this namespace can reach
-# metrics. Kubelets probe from the node and need no rule. For a Prometheus in another namespace, see docs/guides/telemetry.md.
+# If the cluster enforces NetworkPolicy: proxies can reach the authenticated port, and only this namespace and the peers in
+# `istiod.scrapeFrom` can reach metrics. Kubelets probe from the node and need no rule.
 apiVersion: networking.k8s.io/v1
 kind: NetworkPolicy
 metadata:
@@ -262,6 +269,33 @@ spec:
     - {protocol: TCP, port: http}
     from:
     - podSelector: {}
+    {{- range .Values.istiod.scrapeFrom }}
+    - {{ toJson . }}
+    {{- end }}
+{{- if $autoscale }}
+{{- $maxReplicas := .Values.istiod.autoscaleMax | default 5 | int }}
+{{- if gt $minReplicas $maxReplicas }}{{ fail "istiod.autoscaleMin must be at most istiod.autoscaleMax" }}{{ end }}
+---
+apiVersion: autoscaling/v2
+kind: HorizontalPodAutoscaler
+metadata:
+  name: istiod{{ $suffix }}
+  namespace: istio-system
+  labels: {app: istiod}
+spec:
+  scaleTargetRef: {apiVersion: apps/v1, kind: Deployment, name: istiod{{ $suffix }}}
+  minReplicas: {{ $minReplicas }}
+  maxReplicas: {{ $maxReplicas }}
+  metrics:
+  {{- range $resource, $target := dict "cpu" ((.Values.istiod.cpu).targetAverageUtilization | default 80) "memory" (.Values.istiod.memory).targetAverageUtilization }}
+  {{- if $target }}
+  - {type: Resource, resource: {name: {{ $resource }}, target: {type: Utilization, averageUtilization: {{ $target }}}}}
+  {{- end }}
+  {{- end }}
+  {{- with .Values.istiod.autoscaleBehavior }}
+  behavior: {{ toJson . }}
+  {{- end }}
+{{- end }}
 ---
 apiVersion: apps/v1
 kind: Deployment
@@ -270,12 +304,17 @@ metadata:
   namespace: istio-system
   labels: {app: istiod, istio: {{ if $suffix }}istiod, istio.io/rev: culvert{{ else }}pilot{{ end }}}
 spec:
+  {{- if not $autoscale }}
   # All replicas serve; only the leader writes.
-  replicas: {{ .Values.istiod.replicas }}
+  replicas: {{ $minReplicas }}
+  {{- end }}
   strategy:
     type: RollingUpdate
+    {{- /* With one replica on each allowed node, a new pod fits only after an old one has stopped. */}}
     {{- $isExclusive := ((.Values.istiod.affinity).podAntiAffinity).requiredDuringSchedulingIgnoredDuringExecution }}
-    rollingUpdate: {maxSurge: 1, maxUnavailable: {{ if and $isExclusive (gt (int .Values.istiod.replicas) 1) }}1{{ else }}0{{ end }}}
+    rollingUpdate:
+      maxSurge: {{ dig "rollingMaxSurge" 1 .Values.istiod | toJson }}
+      maxUnavailable: {{ dig "rollingMaxUnavailable" (and (not (empty $isExclusive)) (gt $minReplicas 1) | ternary 1 0) .Values.istiod | toJson }}
   selector:
     matchLabels: {app: istiod{{ $revision }}}
   template:
@@ -293,28 +332,23 @@ spec:
         {{- range $key, $value := .Values.istiod.podLabels }}
         {{ toJson $key }}: {{ toJson $value }}
         {{- end }}
-      annotations:
-        {{- if not (hasKey (.Values.istiod.podAnnotations | default dict) "prometheus.io/scrape") }}
-        prometheus.io/scrape: "true"
-        {{- end }}
-        {{- if not (hasKey (.Values.istiod.podAnnotations | default dict) "prometheus.io/port") }}
-        prometheus.io/port: "15014"
-        {{- end }}
-        {{- $atStart := pick (.Values.meshConfig | default dict) "trustDomain" "trust_domain" "rootNamespace" "root_namespace" }}
-        {{- if or (.Values.meshConfig).discoverySelectors (.Values.meshConfig).discovery_selectors }}{{ $atStart = set $atStart "discoverySelectors" true }}{{ end }}
-        {{- with $atStart }}
-        culvert.io/startup-settings: {{ toJson . | toJson }}
-        {{- end }}
-        {{- range $key, $value := .Values.istiod.podAnnotations }}
-        {{ toJson $key }}: {{ toJson $value }}
-        {{- end }}
+      {{- $annotations := dict "prometheus.io/scrape" "true" "prometheus.io/port" "15014" }}
+      {{- /* These settings are read at the start, so a change must replace the pods. */}}
+      {{- $atStart := pick (.Values.meshConfig | default dict) "trustDomain" "trust_domain" "rootNamespace" "root_namespace" }}
+      {{- if or (.Values.meshConfig).discoverySelectors (.Values.meshConfig).discovery_selectors }}{{ $atStart = set $atStart "discoverySelectors" true }}{{ end }}
+      {{- with $atStart }}{{ $annotations = set $annotations "culvert.io/startup-settings" (toJson .) }}{{ end }}
+      {{- with .Values.istiod.jwksResolverExtraRootCA }}
+      {{- if contains "PRIVATE KEY" . }}{{ fail "istiod.jwksResolverExtraRootCA has a private key: give only certificates" }}{{ end }}
+      {{- $annotations = set $annotations "culvert.io/jwks-extra-roots" . }}
+      {{- end }}
+      annotations: {{ mergeOverwrite $annotations (.Values.istiod.podAnnotations | default dict) | toJson }}
     spec:
       {{- with .Values.istiod.affinity }}
       affinity: {{ toJson . }}
       {{- end }}
       serviceAccountName: istiod{{ $suffix }}
       # Under node pressure, other pods are evicted first: without the control plane, new pods get no certificate.
-      priorityClassName: system-cluster-critical
+      priorityClassName: {{ .Values.istiod.priorityClassName | default (.Values.global).priorityClassName | default "system-cluster-critical" | quote }}
       securityContext:
         runAsNonRoot: true
         {{- if not $settings.openshift }}
@@ -323,24 +357,22 @@ spec:
         fsGroup: 1337
         {{- end }}
         seccompProfile: {type: RuntimeDefault}
+      # `matchLabelKeys` ignores the pods that a rollout replaces. Otherwise all new pods may land on one node.
       topologySpreadConstraints:
-      - maxSkew: 1
-        topologyKey: kubernetes.io/hostname
-        whenUnsatisfiable: ScheduleAnyway
-        # Ignores the pods that a rollout replaces. Otherwise all new pods may land on one node.
-        matchLabelKeys: [pod-template-hash]
-        labelSelector:
-          matchLabels: {app: istiod{{ $revision }}}
+      {{- $ownPods := dict "matchLabelKeys" (list "pod-template-hash") "labelSelector" (dict "matchLabels" ($suffix | empty | ternary (dict "app" "istiod") (dict "app" "istiod" "istio.io/rev" "culvert"))) }}
+      {{- $byNode := list (dict "maxSkew" 1 "topologyKey" "kubernetes.io/hostname" "whenUnsatisfiable" "ScheduleAnyway") }}
+      {{- range .Values.istiod.topologySpreadConstraints }}{{ if eq .topologyKey "kubernetes.io/hostname" }}{{ $byNode = list }}{{ end }}{{ end }}
+      {{- range concat $byNode (.Values.istiod.topologySpreadConstraints | default list) }}
+      - {{ hasKey . "labelSelector" | ternary . (merge (dict) . $ownPods) | toJson }}
+      {{- end }}
       nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") ($settings.istiodNodeSelector | default dict) | toJson }}
-      {{- with $settings.istiodTolerations }}
-      tolerations: {{ toJson . }}
+      tolerations:
+      # The control plane needs no capture. If it waited for the node agent, all replicas would start on the first ready node.
+      - {key: {{ quote $settings.taint }}, operator: Exists}
+      {{- range $settings.istiodTolerations }}
+      - {{ toJson . }}
       {{- end }}
-      {{- with $settings.pullSecrets }}
-      imagePullSecrets:
-      {{- range . }}
-      - {name: {{ quote . }}}
-      {{- end }}
-      {{- end }}
+      {{- include "culvert.pullSecrets" $settings }}
       containers:
       - name: discovery
         image: {{ include "culvert.image" (list $ "istiod-lite") | quote }}
@@ -365,55 +397,7 @@ spec:
         - {{ printf "--cluster-id=%s" . | quote }}
         {{- end }}
         env:
-        # This replica's holder identity in the Lease.
-        - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-        # The image deployed for Gateways of class istio-waypoint and istio.
-        - {name: WAYPOINT_IMAGE, value: {{ include "culvert.image" (list $ "waypoint") | quote }}}
-        {{- with $settings.pullSecrets }}
-        - {name: WAYPOINT_IMAGE_PULL_SECRETS, value: {{ join "," . | quote }}}
-        {{- end }}
-        {{- with $settings.pullPolicy }}
-        - {name: WAYPOINT_IMAGE_PULL_POLICY, value: {{ quote . }}}
-        {{- end }}
-        {{- if $settings.openshift }}
-        - {name: PLATFORM, value: openshift}
-        {{- end }}
-        {{- if $settings.multiCluster }}
-        - {name: AMBIENT_ENABLE_MULTI_NETWORK, value: "true"}
-        {{- end }}
-        {{- with $settings.remoteTrustDomains }}
-        - {name: REMOTE_TRUST_DOMAINS, value: {{ quote . }}}
-        {{- end }}
-        {{- with $settings.network }}
-        - {name: NETWORK, value: {{ quote . }}}
-        {{- end }}
-        {{- if (.Values.networkPolicy).enforce }}
-        - {name: ENFORCE_NETWORK_POLICY, value: "true"}
-        {{- end }}
-        {{- if $settings.ipam.cidrGroups }}
-        - {name: CIDR_GROUPS_ENABLED, value: "true"}
-        {{- end }}
-        {{- with $settings.linkerd }}
-        - {name: LINKERD_ENABLED, value: "true"}
-        - {name: POD_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
-        {{- if .injectEnrols }}
-        - {name: LINKERD_INJECT_ENROLS, value: "true"}
-        {{- end }}
-        {{- range $name, $value := dict "NAMESPACE" .namespace "TRUST_DOMAIN" .trustDomain "DEFAULT_INBOUND_POLICY" .defaultInboundPolicy "CLUSTER_NETWORKS" .clusterNetworks "OPAQUE_PORTS" .opaquePorts }}
-        {{- with $value }}
-        - {name: LINKERD_{{ $name }}, value: {{ quote . }}}
-        {{- end }}
-        {{- end }}
-        {{- end }}
-        - {name: RUST_LOG, value: {{ .Values.logLevel | quote }}}
-        {{- range $name, $value := .Values.istiod.env }}
-        - {name: {{ quote $name }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | toJson }}}
-        {{- end }}
-        - {name: RUST_BACKTRACE, value: "1"}
-        - {name: LOG_FORMAT, value: json}
-        {{- with $settings.clusterDomain }}
-        - {name: CLUSTER_DOMAIN, value: {{ quote . }}}
-        {{- end }}
+        {{- include "culvert.env" (list $ $settings "istiod" .Values.istiod.env) }}
         ports:
         - {name: grpc, containerPort: 15012}
         - {name: http, containerPort: 15014}
@@ -454,10 +438,24 @@ spec:
           capabilities: {drop: [ALL]}
         volumeMounts:
         - {name: state, mountPath: /var/lib/istiod-lite}
+        {{- if .Values.istiod.jwksResolverExtraRootCA }}
+        - {name: jwks-extra-roots, mountPath: /cacerts, readOnly: true}
+        {{- end }}
+        {{- range .Values.istiod.volumeMounts }}
+        - {{ toJson . }}
+        {{- end }}
       volumes:
       # Holds the published root certificates. The private key is only in a Secret and in memory.
       - name: state
         emptyDir: {sizeLimit: 16Mi}
+      {{- if .Values.istiod.jwksResolverExtraRootCA }}
+      - name: jwks-extra-roots
+        downwardAPI:
+          items: [{path: extra.pem, fieldRef: {fieldPath: "metadata.annotations['culvert.io/jwks-extra-roots']"}}]
+      {{- end }}
+      {{- range .Values.istiod.volumes }}
+      - {{ toJson . }}
+      {{- end }}
 {{- with .Values.meshConfig }}
 ---
 apiVersion: v1

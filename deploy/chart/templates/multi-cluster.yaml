@@ -1,8 +1,7 @@
+{{- /* SPDX-License-Identifier: Apache-2.0 */ -}}
 {{- $settings := include "culvert.settings" . | fromJson }}
 {{- $suffix := $settings.suffix }}
 {{- if $settings.multiCluster }}
-# Generated from deploy/multi-cluster/rbac.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
-# SPDX-License-Identifier: Apache-2.0
 # Other clusters read this one as this account. `ambient cluster link` creates its token.
 apiVersion: v1
 kind: ServiceAccount

@@ -1,5 +1,4 @@
-# Generated from deploy/base/quota.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
-# SPDX-License-Identifier: Apache-2.0
+{{- /* SPDX-License-Identifier: Apache-2.0 */ -}}
 # GKE admits pods of the two critical priority classes only in a namespace that has a quota for them. The limit should never
 # be reached: it allows three pods on each of 15,000 nodes, plus the control plane.
 apiVersion: v1

@@ -1,7 +1,6 @@
+{{- /* SPDX-License-Identifier: Apache-2.0 */ -}}
 {{- $settings := include "culvert.settings" . | fromJson }}
 {{- $suffix := $settings.suffix }}
-# Generated from deploy/base/redirect.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
-# SPDX-License-Identifier: Apache-2.0
 # The node agent. It replaces Istio's istio-cni and uses the same names, because the CNI plugin never blocks a pod whose
 # name starts with istio-cni-node-.
 apiVersion: v1
@@ -25,7 +24,7 @@ rules:
 - apiGroups: [""]
   resources: [pods/status]
   verbs: [patch]
-# Removes the taint cni.istio.io/not-ready from the agent's own node once pods can be captured there. On shutdown, also
+# Removes the taint {{ $settings.taint }} from the agent's own node once pods can be captured there. On shutdown, also
 # checks whether the DaemonSet still targets the node.
 - apiGroups: [""]
   resources: [nodes]
@@ -86,14 +85,14 @@ spec:
   # On a node, the only allowed change is to remove the one taint.
   - expression: >-
       !variables.isNode || (
-      object.spec.?taints.orValue([]) == oldObject.spec.?taints.orValue([]).filter(taint, taint.key != "cni.istio.io/not-ready")
+      object.spec.?taints.orValue([]) == oldObject.spec.?taints.orValue([]).filter(taint, taint.key != "{{ $settings.taint }}")
       && object.spec.?unschedulable == oldObject.spec.?unschedulable
       && object.spec.?providerID == oldObject.spec.?providerID
       && object.spec.?podCIDR == oldObject.spec.?podCIDR
       && object.spec.?podCIDRs == oldObject.spec.?podCIDRs
       && object.spec.?configSource == oldObject.spec.?configSource
       && variables.annotations == variables.oldAnnotations)
-    message: on a node, an agent may only remove the taint cni.istio.io/not-ready
+    message: on a node, an agent may only remove the taint {{ $settings.taint }}
     reason: Forbidden
   # On a pod, only the one annotation may change. (Indent all folded lines equally, or kustomize adds an empty line.)
   - expression: >-
@@ -147,10 +146,8 @@ metadata:
 spec:
   selector:
     matchLabels: {k8s-app: istio-cni-node{{ $suffix }}}
-  # One node at a time, without surge: the ports and sockets belong to the node. Pods stay captured during the update.
-  updateStrategy:
-    type: RollingUpdate
-    rollingUpdate: {maxUnavailable: 1}
+  # Without surge: the ports and sockets belong to the node. Pods stay captured during the update.
+  {{- include "culvert.updateStrategy" (list .Values.cni.updateStrategy (dict "maxUnavailable" 1)) }}
   template:
     metadata:
       labels:
@@ -160,45 +157,24 @@ spec:
         {{- range $key, $value := .Values.cni.podLabels }}
         {{ toJson $key }}: {{ toJson $value }}
         {{- end }}
-      annotations:
-        {{- if not (hasKey (.Values.cni.podAnnotations | default dict) "prometheus.io/scrape") }}
-        prometheus.io/scrape: "true"
-        {{- end }}
-        {{- if not (hasKey (.Values.cni.podAnnotations | default dict) "prometheus.io/port") }}
-        prometheus.io/port: "{{ $settings.metricsPort }}"
-        {{- end }}
-        {{- range $key, $value := .Values.cni.podAnnotations }}
-        {{ toJson $key }}: {{ toJson $value }}
-        {{- end }}
+      annotations: {{ mergeOverwrite (dict "prometheus.io/scrape" "true" "prometheus.io/port" (toString $settings.metricsPort)) (.Values.cni.podAnnotations | default dict) | toJson }}
     spec:
       {{- with .Values.cni.affinity }}
       affinity: {{ toJson . }}
       {{- end }}
       serviceAccountName: istio-cni{{ $suffix }}
-      priorityClassName: system-node-critical
+      priorityClassName: {{ .Values.cni.priorityClassName | default "system-node-critical" | quote }}
       # The agent programs the host's rules, and its own start must not depend on a CNI plugin.
       hostNetwork: {{ $settings.hostNetwork }}
       terminationGracePeriodSeconds: 30
       {{- $labelled := $settings.labelledNodes | ternary (dict "culvert.io/agent" "culvert") dict }}
       nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") $labelled (.Values.cni.nodeSelector | default dict) | toJson }}
-      {{- with .Values.cni.tolerations }}
-      tolerations: {{ toJson . }}
-      {{- else }}
-      tolerations:
-      - {effect: NoSchedule, operator: Exists}
-      - {effect: NoExecute, operator: Exists}
-      - {key: CriticalAddonsOnly, operator: Exists}
-      {{- end }}
+      {{- include "culvert.daemonSetTolerations" .Values.cni.tolerations }}
       securityContext:
         seccompProfile: {type: RuntimeDefault}
         # The runtime's default profile denies access to other processes, and therefore to pod network namespaces.
         appArmorProfile: {type: Unconfined}
-      {{- with $settings.pullSecrets }}
-      imagePullSecrets:
-      {{- range . }}
-      - {name: {{ quote . }}}
-      {{- end }}
-      {{- end }}
+      {{- include "culvert.pullSecrets" $settings }}
       containers:
       - name: install-cni
         image: {{ include "culvert.image" (list $ "redirect") | quote }}
@@ -221,31 +197,7 @@ spec:
         {{- end }}
         - --monitoring=[::]:{{ $settings.metricsPort }}
         env:
-        - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-        - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
-        # Probes keep the node's source address. `rewritten` is Istio's method, and the fallback if the kernel cannot tag.
-        - {name: KUBELET_PROBES, value: tagged}
-        {{- if $suffix }}
-        - {name: DAEMON_SET_NAME, value: istio-cni-node{{ $suffix }}}
-        {{- end }}
-        {{- if not $settings.hostNetwork }}
-        - {name: HOST_NETNS, value: /host/proc/1/ns/net}
-        {{- end }}
-        {{- if $settings.openshift }}
-        - {name: CHAINED_CNI_PLUGIN, value: 'false'}
-        {{- end }}
-        - {name: RUST_LOG, value: {{ .Values.logLevel | quote }}}
-        {{- range $name, $value := .Values.cni.env }}
-        - {name: {{ quote $name }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | toJson }}}
-        {{- end }}
-        - {name: RUST_BACKTRACE, value: "1"}
-        - {name: LOG_FORMAT, value: json}
-        {{- with $settings.linkerd }}
-        - {name: LINKERD_ENABLED, value: "true"}
-        {{- if .injectEnrols }}
-        - {name: LINKERD_INJECT_ENROLS, value: "true"}
-        {{- end }}
-        {{- end }}
+        {{- include "culvert.env" (list $ $settings "cni" .Values.cni.env) }}
         ports:
         - {name: metrics, containerPort: {{ $settings.metricsPort }}}
         readinessProbe:

@@ -1,7 +1,6 @@
+{{- /* SPDX-License-Identifier: Apache-2.0 */ -}}
 {{- $settings := include "culvert.settings" . | fromJson }}
 {{- $suffix := $settings.suffix }}
-# Generated from deploy/base/ztunnel.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
-# SPDX-License-Identifier: Apache-2.0
 # The node proxy. It makes no requests to the API server, so its service account has no role.
 apiVersion: v1
 kind: ServiceAccount
@@ -24,9 +23,7 @@ spec:
   # The new pod takes over the listeners. The old pod resumes if the new one fails within minReadySeconds. After that it is
   # terminated, and moves its open connections to the new pod.
   minReadySeconds: 5
-  updateStrategy:
-    type: RollingUpdate
-    rollingUpdate: {maxSurge: 1, maxUnavailable: 0}
+  {{- include "culvert.updateStrategy" (list .Values.ztunnel.updateStrategy (dict "maxSurge" 1 "maxUnavailable" 0)) }}
   template:
     metadata:
       labels:
@@ -36,22 +33,19 @@ spec:
         {{- range $key, $value := .Values.ztunnel.podLabels }}
         {{ toJson $key }}: {{ toJson $value }}
         {{- end }}
-      annotations:
-        {{- if not (hasKey (.Values.ztunnel.podAnnotations | default dict) "prometheus.io/scrape") }}
-        prometheus.io/scrape: "true"
-        {{- end }}
-        {{- if not (hasKey (.Values.ztunnel.podAnnotations | default dict) "prometheus.io/port") }}
-        prometheus.io/port: "15020"
-        {{- end }}
-        {{- range $key, $value := .Values.ztunnel.podAnnotations }}
-        {{ toJson $key }}: {{ toJson $value }}
-        {{- end }}
+      annotations: {{ mergeOverwrite (dict "prometheus.io/scrape" "true" "prometheus.io/port" "15020") (.Values.ztunnel.podAnnotations | default dict) | toJson }}
     spec:
       {{- with .Values.ztunnel.affinity }}
       affinity: {{ toJson . }}
       {{- end }}
       serviceAccountName: ztunnel{{ $suffix }}
-      priorityClassName: system-node-critical
+      priorityClassName: {{ .Values.ztunnel.priorityClassName | default "system-node-critical" | quote }}
+      {{- with .Values.ztunnel.dnsPolicy }}
+      dnsPolicy: {{ . }}
+      {{- end }}
+      {{- with .Values.ztunnel.dnsConfig }}
+      dnsConfig: {{ toJson . }}
+      {{- end }}
       # The time to move open connections to the new pod, and to drain those that cannot move.
       terminationGracePeriodSeconds: {{ .Values.ztunnel.gracePeriodSeconds }}
       nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") (.Values.ztunnel.nodeSelector | default dict) | toJson }}
@@ -64,22 +58,10 @@ spec:
             - matchExpressions: [{key: culvert.io/ztunnel, operator: In, values: [both, culvert]}]
       {{- end }}
       # Pods of the mesh may run on any node.
-      {{- with .Values.ztunnel.tolerations }}
-      tolerations: {{ toJson . }}
-      {{- else }}
-      tolerations:
-      - {effect: NoSchedule, operator: Exists}
-      - {effect: NoExecute, operator: Exists}
-      - {key: CriticalAddonsOnly, operator: Exists}
-      {{- end }}
+      {{- include "culvert.daemonSetTolerations" .Values.ztunnel.tolerations }}
       securityContext:
         seccompProfile: {type: RuntimeDefault}
-      {{- with $settings.pullSecrets }}
-      imagePullSecrets:
-      {{- range . }}
-      - {name: {{ quote . }}}
-      {{- end }}
-      {{- end }}
+      {{- include "culvert.pullSecrets" $settings }}
       containers:
       - name: istio-proxy
         image: {{ include "culvert.image" (list $ "ztunnel") | quote }}
@@ -88,43 +70,7 @@ spec:
         {{- end }}
         args: [proxy, ztunnel]
         env:
-        - {name: CA_ADDRESS, value: "istiod{{ $suffix }}.istio-system.svc:15012"}
-        - {name: XDS_ADDRESS, value: "istiod{{ $suffix }}.istio-system.svc:15012"}
-        - {name: CA_ROOT_CA, value: /var/run/secrets/istio/root-cert.pem}
-        - {name: XDS_ROOT_CA, value: /var/run/secrets/istio/root-cert.pem}
-        - {name: CRL_PATH, value: /var/run/secrets/istio/crl/ca-crl.pem}
-        - {name: AUTH_TOKEN, value: /var/run/secrets/tokens/istio-token}
-        - {name: INPOD_UDS, value: /var/run/ztunnel/ztunnel.sock}
-        - {name: ISTIO_META_CLUSTER_ID, value: {{ $settings.clusterId | default "Kubernetes" | quote }}}
-        {{- if (.Values.udp).enabled }}
-        - {name: ENABLE_UDP, value: "true"}
-        {{- end }}
-        {{- with $settings.remoteTrustDomains }}
-        - {name: REMOTE_TRUST_DOMAINS, value: {{ quote . }}}
-        {{- end }}
-        {{- with $settings.network }}
-        - {name: NETWORK, value: {{ quote . }}}
-        {{- end }}
-        - {name: ISTIO_META_ENABLE_HBONE, value: "true"}
-        # Must match terminationGracePeriodSeconds.
-        - {name: TERMINATION_GRACE_PERIOD_SECONDS, value: {{ .Values.ztunnel.gracePeriodSeconds | quote }}}
-        - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
-        - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
-        - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-        - {name: INSTANCE_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
-        - {name: ZTUNNEL_RESOURCE_CPU_REQUEST, valueFrom: {resourceFieldRef: {resource: requests.cpu}}}
-        {{- with (.Values.ztunnel.limits).cpu }}
-        - {name: ZTUNNEL_RESOURCE_CPU_LIMIT, value: {{ quote . }}}
-        {{- end }}
-        - {name: RUST_LOG, value: {{ .Values.logLevel | quote }}}
-        {{- range $name, $value := .Values.ztunnel.env }}
-        - {name: {{ quote $name }}, value: {{ kindIs "string" $value | ternary $value (toJson $value) | toJson }}}
-        {{- end }}
-        - {name: RUST_BACKTRACE, value: "1"}
-        - {name: LOG_FORMAT, value: json}
-        {{- with $settings.clusterDomain }}
-        - {name: CLUSTER_DOMAIN, value: {{ quote . }}}
-        {{- end }}
+        {{- include "culvert.env" (list $ $settings "ztunnel" .Values.ztunnel.env) }}
         ports:
         - {name: ztunnel-stats, containerPort: 15020}
         - {name: ready, containerPort: 15021}
@@ -159,6 +105,9 @@ spec:
         - {name: token, mountPath: /var/run/secrets/tokens, readOnly: true}
         - {name: sockets, mountPath: /var/run/ztunnel}
         - {name: tmp, mountPath: /tmp}
+        {{- range .Values.ztunnel.volumeMounts }}
+        - {{ toJson . }}
+        {{- end }}
       volumes:
       # Written by the control plane. The pod does not start until it exists.
       - name: roots
@@ -175,3 +124,6 @@ spec:
         hostPath: {path: /var/run/ztunnel, type: DirectoryOrCreate}
       - name: tmp
         emptyDir: {}
+      {{- range .Values.ztunnel.volumes }}
+      - {{ toJson . }}
+      {{- end }}

@@ -1,4 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
+# Generated from deploy/chart: `BLESS=1 cargo test -p chart` writes this file.
 # Announces pod ranges and the addresses of Services to routers. It is the agent's program without pod addresses.
 apiVersion: v1
 kind: ServiceAccount
@@ -64,20 +65,20 @@ apiVersion: rbac.authorization.k8s.io/v1
 kind: Role
 metadata:
   name: ipam-bgp-passwords
-  namespace: kube-system
+  namespace: "kube-system"
   labels: {app: ipam-bgp}
 rules:
 # Add the name of each authSecretRef.
 - apiGroups: [""]
   resources: [secrets]
-  resourceNames: [bgp-auth-secret]
+  resourceNames: ["bgp-auth-secret"]
   verbs: [get]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
 metadata:
   name: ipam-bgp-passwords
-  namespace: kube-system
+  namespace: "kube-system"
   labels: {app: ipam-bgp}
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: ipam-bgp-passwords}
 subjects:
@@ -126,14 +127,12 @@ spec:
         app: ipam-bgp
         istio.io/dataplane-mode: none
         sidecar.istio.io/inject: "false"
-      annotations:
-        prometheus.io/scrape: "true"
-        prometheus.io/port: "9877"
+      annotations: {"prometheus.io/port":"9877","prometheus.io/scrape":"true"}
     spec:
       serviceAccountName: ipam-bgp
       priorityClassName: system-node-critical
       hostNetwork: true
-      nodeSelector: {kubernetes.io/os: linux}
+      nodeSelector: {"kubernetes.io/os":"linux"}
       tolerations:
       - {effect: NoSchedule, operator: Exists}
       - {effect: NoExecute, operator: Exists}
@@ -145,16 +144,16 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
       - name: ipam
-        image: registry.invalid/culvert/ipam:0.2.0
+        image: "registry.invalid/culvert/ipam:0.2.0"
         args: [agent]
         env:
-        - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-        - {name: CILIUM_IPAM, value: none}
-        - {name: CILIUM_ENABLE_BGP_CONTROL_PLANE, value: "true"}
-        - {name: ADMIN_ADDRESS, value: "[::]:9877"}
-        - {name: RUST_LOG, value: info}
-        - {name: RUST_BACKTRACE, value: "1"}
-        - {name: LOG_FORMAT, value: json}
+        - {"name":"NODE_NAME","valueFrom":{"fieldRef":{"fieldPath":"spec.nodeName"}}}
+        - {"name":"ADMIN_ADDRESS","value":"[::]:9877"}
+        - {"name":"RUST_LOG","value":"info"}
+        - {"name":"RUST_BACKTRACE","value":"1"}
+        - {"name":"LOG_FORMAT","value":"json"}
+        - {"name":"CILIUM_ENABLE_BGP_CONTROL_PLANE","value":"true"}
+        - {"name":"CILIUM_IPAM","value":"none"}
         ports:
         - {name: admin, containerPort: 9877}
         readinessProbe:
@@ -167,7 +166,7 @@ spec:
           timeoutSeconds: 10
           failureThreshold: 4
         resources:
-          requests: {cpu: 10m, memory: 32Mi}
+          requests: {"cpu":"10m","memory":"32Mi"}
         securityContext:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true

@@ -1,6 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
 # Lets AuthorizationPolicies refer to CiliumCIDRGroups. It needs no other part of deploy/ipam but the CRD.
-# The chart is generated from the resources: run `BLESS=1 cargo test -p e2e --lib chart` after changing one.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources:

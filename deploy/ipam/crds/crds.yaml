@@ -1,4 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
+# Generated from deploy/chart: `BLESS=1 cargo test -p chart` writes this file.
+---
 # CRDs for Cilium's address management kinds. A cluster that has Cilium's own CRDs keeps them (docs/reference/ipam.md).
 #
 # Unknown fields are preserved: Cilium stores more in a CiliumNode than is described here, and pruning a misspelt selector
@@ -6,6 +8,7 @@
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations: {helm.sh/resource-policy: keep}
   name: ciliumnodes.cilium.io
   labels: {app: ipam}
 spec:
@@ -136,6 +139,7 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations: {helm.sh/resource-policy: keep}
   name: ciliumpodippools.cilium.io
   labels: {app: ipam}
 spec:
@@ -235,6 +239,7 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations: {helm.sh/resource-policy: keep}
   name: ciliumloadbalancerippools.cilium.io
   labels: {app: ipam}
 spec:
@@ -323,6 +328,7 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations: {helm.sh/resource-policy: keep}
   name: ciliuml2announcementpolicies.cilium.io
   labels: {app: ipam}
 spec:
@@ -395,6 +401,7 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations: {helm.sh/resource-policy: keep}
   name: ciliumcidrgroups.cilium.io
   labels: {app: ipam}
 spec:
@@ -426,6 +433,7 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations: {helm.sh/resource-policy: keep}
   name: ciliumnodeconfigs.cilium.io
   labels: {app: ipam}
 spec:
@@ -474,6 +482,7 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations: {helm.sh/resource-policy: keep}
   name: ciliumbgpclusterconfigs.cilium.io
   labels: {app: ipam}
 spec:
@@ -501,6 +510,7 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations: {helm.sh/resource-policy: keep}
   name: ciliumbgppeerconfigs.cilium.io
   labels: {app: ipam}
 spec:
@@ -528,6 +538,7 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations: {helm.sh/resource-policy: keep}
   name: ciliumbgpadvertisements.cilium.io
   labels: {app: ipam}
 spec:
@@ -553,6 +564,7 @@ spec:
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:
+  annotations: {helm.sh/resource-policy: keep}
   name: ciliumbgpnodeconfigoverrides.cilium.io
   labels: {app: ipam}
 spec:

@@ -1,4 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
+# Generated from deploy/chart: `BLESS=1 cargo test -p chart` writes this file.
 # Answers ARP and NDP requests for the addresses of Services. It is the agent's program without pod addresses.
 apiVersion: v1
 kind: ServiceAccount
@@ -109,14 +110,12 @@ spec:
         app: ipam-l2
         istio.io/dataplane-mode: none
         sidecar.istio.io/inject: "false"
-      annotations:
-        prometheus.io/scrape: "true"
-        prometheus.io/port: "9878"
+      annotations: {"prometheus.io/port":"9878","prometheus.io/scrape":"true"}
     spec:
       serviceAccountName: ipam-l2
       priorityClassName: system-node-critical
       hostNetwork: true
-      nodeSelector: {kubernetes.io/os: linux}
+      nodeSelector: {"kubernetes.io/os":"linux"}
       tolerations:
       - {effect: NoSchedule, operator: Exists}
       - {effect: NoExecute, operator: Exists}
@@ -125,17 +124,17 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
       - name: ipam
-        image: registry.invalid/culvert/ipam:0.2.0
+        image: "registry.invalid/culvert/ipam:0.2.0"
         args: [agent]
         env:
-        - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-        - {name: CILIUM_IPAM, value: none}
-        - {name: CILIUM_ENABLE_L2_ANNOUNCEMENTS, value: "true"}
-        - {name: CILIUM_L2_ANNOUNCEMENTS_STATE_FILE, value: /var/run/ipam-l2/announced.json}
-        - {name: ADMIN_ADDRESS, value: "[::]:9878"}
-        - {name: RUST_LOG, value: info}
-        - {name: RUST_BACKTRACE, value: "1"}
-        - {name: LOG_FORMAT, value: json}
+        - {"name":"NODE_NAME","valueFrom":{"fieldRef":{"fieldPath":"spec.nodeName"}}}
+        - {"name":"CILIUM_L2_ANNOUNCEMENTS_STATE_FILE","value":"/var/run/ipam-l2/announced.json"}
+        - {"name":"ADMIN_ADDRESS","value":"[::]:9878"}
+        - {"name":"RUST_LOG","value":"info"}
+        - {"name":"RUST_BACKTRACE","value":"1"}
+        - {"name":"LOG_FORMAT","value":"json"}
+        - {"name":"CILIUM_ENABLE_L2_ANNOUNCEMENTS","value":"true"}
+        - {"name":"CILIUM_IPAM","value":"none"}
         ports:
         - {name: admin, containerPort: 9878}
         readinessProbe:
@@ -148,7 +147,7 @@ spec:
           timeoutSeconds: 10
           failureThreshold: 4
         resources:
-          requests: {cpu: 10m, memory: 32Mi}
+          requests: {"cpu":"10m","memory":"32Mi"}
         securityContext:
           # Kubernetes grants capabilities only to root.
           runAsUser: 0

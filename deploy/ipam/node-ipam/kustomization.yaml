@@ -1,6 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
 # Turns on Node IPAM. List it after deploy/ipam or deploy/ipam/services.
-# The chart is generated from the resources: run `BLESS=1 cargo test -p e2e --lib chart` after changing one.
 apiVersion: kustomize.config.k8s.io/v1alpha1
 kind: Component
 resources:

@@ -1,4 +1,5 @@
 # SPDX-License-Identifier: Apache-2.0
+# Generated from deploy/chart: `BLESS=1 cargo test -p chart` writes this file.
 # The operator. Each part that it runs has a role of its own.
 apiVersion: v1
 kind: ServiceAccount
@@ -64,15 +65,13 @@ spec:
         app: ipam-operator
         istio.io/dataplane-mode: none
         sidecar.istio.io/inject: "false"
-      annotations:
-        prometheus.io/scrape: "true"
-        prometheus.io/port: "9234"
+      annotations: {"prometheus.io/port":"9234","prometheus.io/scrape":"true"}
     spec:
       serviceAccountName: ipam-operator
       priorityClassName: system-cluster-critical
       # No pod gets an address before the operator runs.
       hostNetwork: true
-      nodeSelector: {kubernetes.io/os: linux}
+      nodeSelector: {"kubernetes.io/os":"linux"}
       # A node without a pod network is not ready. The operator leaves a node that is drained or unreachable.
       tolerations:
       - {key: node.kubernetes.io/not-ready, operator: Exists}
@@ -81,7 +80,7 @@ spec:
       - {key: node.cloudprovider.kubernetes.io/uninitialized, operator: Exists}
       - {key: node-role.kubernetes.io/control-plane, operator: Exists}
       - {key: node.cilium.io/agent-not-ready, operator: Exists}
-      - {key: cni.istio.io/not-ready, operator: Exists}
+      - {key: "cni.istio.io/not-ready", operator: Exists}
       - {key: CriticalAddonsOnly, operator: Exists}
       securityContext:
         runAsNonRoot: true
@@ -90,14 +89,14 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
       - name: ipam
-        image: registry.invalid/culvert/ipam:0.2.0
+        image: "registry.invalid/culvert/ipam:0.2.0"
         args: [operator]
         env:
-        - {name: CILIUM_IPAM, value: none}
-        - {name: ADMIN_ADDRESS, value: "[::]:9234"}
-        - {name: RUST_LOG, value: info}
-        - {name: RUST_BACKTRACE, value: "1"}
-        - {name: LOG_FORMAT, value: json}
+        - {"name":"ADMIN_ADDRESS","value":"[::]:9234"}
+        - {"name":"RUST_LOG","value":"info"}
+        - {"name":"RUST_BACKTRACE","value":"1"}
+        - {"name":"LOG_FORMAT","value":"json"}
+        - {"name":"CILIUM_IPAM","value":"none"}
         ports:
         - {name: admin, containerPort: 9234}
         readinessProbe:
@@ -110,7 +109,7 @@ spec:
           timeoutSeconds: 10
           failureThreshold: 4
         resources:
-          requests: {cpu: 10m, memory: 32Mi}
+          requests: {"cpu":"10m","memory":"32Mi"}
         securityContext:
           allowPrivilegeEscalation: false
           readOnlyRootFilesystem: true

@@ -1,9 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Reads the manifests of `deploy/base` as plain YAML, in kustomization order. The tests of `chart` generate the Helm
-//! chart from them.
-
-#[cfg(test)]
-mod chart;
+//! Reads the manifests of `deploy/base` as plain YAML, in kustomization order.
 
 use anyhow::{Context as _, Result};
 use serde_json::Value;

@@ -7,20 +7,9 @@ const OPERATOR: &str = "Deployment istio-system/ipam-operator";
 const AGENT: &str = "DaemonSet istio-system/ipam-agent";
 const L2: &str = "DaemonSet istio-system/ipam-l2";
 
-/// What the values add to the default install, without the annotation that only the chart's CRDs have.
+/// What the values add to the default install.
 fn added_by_helm(off: &Objects, values: &str) -> Result<Objects> {
     let mut chart = helm(&[values])?;
-    for (name, object) in &mut chart {
-        if name.ends_with(".cilium.io") {
-            let annotations = object["metadata"]
-                .as_object_mut()
-                .and_then(|fields| fields.remove("annotations"));
-            assert_eq!(
-                annotations,
-                Some(json!({"helm.sh/resource-policy": "keep"}))
-            );
-        }
-    }
     chart.retain(|name, object| off.get(name) != Some(object));
     Ok(chart)
 }

@@ -1,11 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Digests, pod metadata, affinity, the defaults of gateways, and PodMonitors.
+//! Digests, pod metadata, affinity, variables, volumes, the defaults of gateways, and PodMonitors.
 
 use anyhow::{Context as _, Result};
 use e2e::manifests::{deploy, documents};
 use serde_json::{Value, json};
 
-use super::{ISTIOD, check, helm};
+use super::{ISTIOD, ISTIOD_POD, PROXY, ZTUNNEL, check, helm};
 
 const ALL_PARTS: &str =
     "ipam.enabled=true,ipam.l2announcements.enabled=true,ipam.bgpControlPlane.enabled=true";
@@ -136,4 +136,96 @@ fn one_pod_monitor_scrapes_the_metrics_port_of_each_workload() -> Result<()> {
         );
     }
     Ok(())
+}
+
+#[test]
+fn a_variable_in_env_replaces_the_charts_own() -> Result<()> {
+    let values =
+        WORKLOADS.map(|(key, _)| format!("{key}.env.LOG_FORMAT=plain,{key}.env.RUST_LOG=debug"));
+    let objects = helm(&[ALL_PARTS, &values.join(",")])?;
+
+    for (_, name) in WORKLOADS {
+        let variables =
+            objects[name]["spec"]["template"]["spec"]["containers"][0]["env"].as_array();
+        let is_given =
+            |variable: &&Value| variable["name"] == "LOG_FORMAT" || variable["name"] == "RUST_LOG";
+        let given = variables.context(name)?.iter().filter(is_given);
+        assert_eq!(
+            Vec::from_iter(given.map(|variable| &variable["value"])),
+            ["plain", "debug"],
+            "{name}"
+        );
+    }
+    Ok(())
+}
+
+#[test]
+fn volumes_are_added_to_the_charts_own() -> Result<()> {
+    for (key, pod, container) in [("istiod", ISTIOD_POD, ISTIOD), ("ztunnel", ZTUNNEL, PROXY)] {
+        check(
+            &[&format!(
+                "{key}.volumes[0].name=own,{key}.volumes[0].secret.secretName=s,{key}.volumeMounts[0].name=own,{key}.volumeMounts[0].mountPath=/own"
+            )],
+            &[
+                (
+                    &format!("{pod}/volumes/own"),
+                    json!({"name": "own", "secret": {"secretName": "s"}}),
+                ),
+                (
+                    &format!("{container}/volumeMounts/own"),
+                    json!({"name": "own", "mountPath": "/own"}),
+                ),
+            ],
+        )?;
+    }
+    Ok(())
+}
+
+#[test]
+fn extra_jwks_roots_are_mounted_from_the_pod_template() -> Result<()> {
+    const PEM: &str = "-----BEGIN CERTIFICATE-----\nAA\n-----END CERTIFICATE-----\n";
+    let annotation = ISTIOD_POD.replace(
+        "/template/spec",
+        "/template/metadata/annotations/culvert.io/jwks-extra-roots",
+    );
+    let file = json!({"path": "extra.pem", "fieldRef": {"fieldPath": "metadata.annotations['culvert.io/jwks-extra-roots']"}});
+    check(
+        &[&format!("istiod.jwksResolverExtraRootCA={PEM}")],
+        &[
+            (&annotation, json!(PEM)),
+            (
+                &format!("{ISTIOD_POD}/volumes/jwks-extra-roots"),
+                json!({"name": "jwks-extra-roots", "downwardAPI": {"items": [file]}}),
+            ),
+            (
+                &format!("{ISTIOD}/volumeMounts/jwks-extra-roots"),
+                json!({"name": "jwks-extra-roots", "mountPath": "/cacerts", "readOnly": true}),
+            ),
+        ],
+    )
+}
+
+#[test]
+fn ztunnel_takes_a_dns_configuration() -> Result<()> {
+    check(
+        &["ztunnel.dnsPolicy=None,ztunnel.dnsConfig.nameservers[0]=192.0.2.53"],
+        &[
+            (&format!("{ZTUNNEL}/dnsPolicy"), json!("None")),
+            (
+                &format!("{ZTUNNEL}/dnsConfig"),
+                json!({"nameservers": ["192.0.2.53"]}),
+            ),
+        ],
+    )
+}
+
+#[test]
+fn scrapers_are_added_only_to_the_metrics_port() -> Result<()> {
+    check(
+        &["istiod.scrapeFrom[0].namespaceSelector.matchLabels.team=monitoring"],
+        &[(
+            "NetworkPolicy istio-system/istiod /spec/ingress/1/from/1",
+            json!({"namespaceSelector": {"matchLabels": {"team": "monitoring"}}}),
+        )],
+    )
 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Generates the ValidatingAdmissionPolicies of `deploy/base` from the CRD schemas and Istio's validation rules.
+//! Generates the ValidatingAdmissionPolicies of `deploy/chart` from the CRD schemas and Istio's validation rules.
 //!
 //! The CRDs preserve unknown fields, because pruning one can turn a stored DENY into an ALLOW. These policies reject
 //! unknown fields when a spec is written, and do not affect stored objects.
@@ -14,9 +14,8 @@ use crate::object::Kind;
 use crate::parse::null_fields;
 
 pub(super) const HEADER: &str = "\
-# SPDX-License-Identifier: Apache-2.0
 # Rejects Istio resources with unknown fields or invalid values. Stored objects are not changed, and their status,
-# their metadata and their deletion are not checked. `BLESS=1 cargo test -p kinds definitions` writes this file.
+# their metadata and their deletion are not checked.
 ";
 
 const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";

@@ -63,6 +63,6 @@ fn crd(kind: Kind) -> Value {
 
 #[test]
 fn custom_resource_definitions_for_tests_match_the_kinds() {
-    let crds: Vec<Value> = Kind::LINKERD.iter().copied().map(crd).collect();
-    super::assert_up_to_date(FILE, HEADER, &crds);
+    let crds = super::manifest(Kind::LINKERD.iter().copied().map(crd));
+    super::assert_up_to_date(FILE, &format!("{HEADER}{crds}"));
 }

@@ -1,8 +1,6 @@
+{{- /* SPDX-License-Identifier: Apache-2.0 */ -}}
 {{- $settings := include "culvert.settings" . | fromJson }}
-{{- $suffix := $settings.suffix }}
 {{- if $workload := $settings.ipam.agent }}
-# Generated from deploy/ipam/agent.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
-# SPDX-License-Identifier: Apache-2.0
 # The agent that assigns pod addresses and installs the primary CNI plugin.
 apiVersion: v1
 kind: ServiceAccount
@@ -125,16 +123,7 @@ spec:
         {{- range $key, $value := $workload.podLabels }}
         {{ toJson $key }}: {{ toJson $value }}
         {{- end }}
-      annotations:
-        {{- if not (hasKey ($workload.podAnnotations | default dict) "prometheus.io/scrape") }}
-        prometheus.io/scrape: "true"
-        {{- end }}
-        {{- if not (hasKey ($workload.podAnnotations | default dict) "prometheus.io/port") }}
-        prometheus.io/port: "9962"
-        {{- end }}
-        {{- range $key, $value := $workload.podAnnotations }}
-        {{ toJson $key }}: {{ toJson $value }}
-        {{- end }}
+      annotations: {{ mergeOverwrite (dict "prometheus.io/scrape" "true" "prometheus.io/port" "9962") ($workload.podAnnotations | default dict) | toJson }}
     spec:
       {{- with $workload.affinity }}
       affinity: {{ toJson . }}
@@ -144,22 +133,10 @@ spec:
       # The agent programs the host's routes, and starts before the node has a pod network.
       hostNetwork: true
       nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") ($workload.nodeSelector | default dict) | toJson }}
-      {{- with $workload.tolerations }}
-      tolerations: {{ toJson . }}
-      {{- else }}
-      tolerations:
-      - {effect: NoSchedule, operator: Exists}
-      - {effect: NoExecute, operator: Exists}
-      - {key: CriticalAddonsOnly, operator: Exists}
-      {{- end }}
+      {{- include "culvert.daemonSetTolerations" $workload.tolerations }}
       securityContext:
         seccompProfile: {type: RuntimeDefault}
-      {{- with $settings.pullSecrets }}
-      imagePullSecrets:
-      {{- range . }}
-      - {name: {{ quote . }}}
-      {{- end }}
-      {{- end }}
+      {{- include "culvert.pullSecrets" $settings }}
       containers:
       - name: ipam
         image: {{ include "culvert.image" (list $ "ipam") | quote }}
@@ -168,18 +145,7 @@ spec:
         {{- end }}
         args: [agent]
         env:
-        - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-        {{- range $name, $value := $workload.env }}
-        - {name: {{ quote $name }}, value: {{ toJson $value }}}
-        {{- end }}
-        - {name: CILIUM_CNI_BIN_DIR, value: /host/opt/cni/bin}
-        - {name: CILIUM_PROCFS, value: /host/proc}
-        # The admin port lists the owner of each address, so it needs access to the node or `kubectl port-forward`.
-        - {name: ADMIN_ADDRESS, value: "127.0.0.1:9879"}
-        - {name: CILIUM_PROMETHEUS_SERVE_ADDR, value: "[::]:9962"}
-        - {name: RUST_LOG, value: {{ .Values.logLevel | quote }}}
-        - {name: RUST_BACKTRACE, value: "1"}
-        - {name: LOG_FORMAT, value: json}
+        {{- include "culvert.env" (list $ $settings "ipam-agent" $workload.env) }}
         ports:
         - {name: admin, containerPort: 9879}
         - {name: metrics, containerPort: 9962}

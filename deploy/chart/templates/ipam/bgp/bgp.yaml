@@ -1,8 +1,6 @@
+{{- /* SPDX-License-Identifier: Apache-2.0 */ -}}
 {{- $settings := include "culvert.settings" . | fromJson }}
-{{- $suffix := $settings.suffix }}
 {{- if $workload := $settings.ipam.bgp }}
-# Generated from deploy/ipam/bgp/bgp.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
-# SPDX-License-Identifier: Apache-2.0
 # Announces pod ranges and the addresses of Services to routers. It is the agent's program without pod addresses.
 apiVersion: v1
 kind: ServiceAccount
@@ -133,16 +131,7 @@ spec:
         {{- range $key, $value := $workload.podLabels }}
         {{ toJson $key }}: {{ toJson $value }}
         {{- end }}
-      annotations:
-        {{- if not (hasKey ($workload.podAnnotations | default dict) "prometheus.io/scrape") }}
-        prometheus.io/scrape: "true"
-        {{- end }}
-        {{- if not (hasKey ($workload.podAnnotations | default dict) "prometheus.io/port") }}
-        prometheus.io/port: "9877"
-        {{- end }}
-        {{- range $key, $value := $workload.podAnnotations }}
-        {{ toJson $key }}: {{ toJson $value }}
-        {{- end }}
+      annotations: {{ mergeOverwrite (dict "prometheus.io/scrape" "true" "prometheus.io/port" "9877") ($workload.podAnnotations | default dict) | toJson }}
     spec:
       {{- with $workload.affinity }}
       affinity: {{ toJson . }}
@@ -151,25 +140,13 @@ spec:
       priorityClassName: system-node-critical
       hostNetwork: true
       nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") ($workload.nodeSelector | default dict) | toJson }}
-      {{- with $workload.tolerations }}
-      tolerations: {{ toJson . }}
-      {{- else }}
-      tolerations:
-      - {effect: NoSchedule, operator: Exists}
-      - {effect: NoExecute, operator: Exists}
-      - {key: CriticalAddonsOnly, operator: Exists}
-      {{- end }}
+      {{- include "culvert.daemonSetTolerations" $workload.tolerations }}
       securityContext:
         runAsNonRoot: true
         runAsUser: 1337
         runAsGroup: 1337
         seccompProfile: {type: RuntimeDefault}
-      {{- with $settings.pullSecrets }}
-      imagePullSecrets:
-      {{- range . }}
-      - {name: {{ quote . }}}
-      {{- end }}
-      {{- end }}
+      {{- include "culvert.pullSecrets" $settings }}
       containers:
       - name: ipam
         image: {{ include "culvert.image" (list $ "ipam") | quote }}
@@ -178,14 +155,7 @@ spec:
         {{- end }}
         args: [agent]
         env:
-        - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-        {{- range $name, $value := $workload.env }}
-        - {name: {{ quote $name }}, value: {{ toJson $value }}}
-        {{- end }}
-        - {name: ADMIN_ADDRESS, value: "[::]:9877"}
-        - {name: RUST_LOG, value: {{ .Values.logLevel | quote }}}
-        - {name: RUST_BACKTRACE, value: "1"}
-        - {name: LOG_FORMAT, value: json}
+        {{- include "culvert.env" (list $ $settings "ipam-bgp" $workload.env) }}
         ports:
         - {name: admin, containerPort: 9877}
         readinessProbe:

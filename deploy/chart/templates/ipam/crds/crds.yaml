@@ -1,10 +1,8 @@
+{{- /* SPDX-License-Identifier: Apache-2.0 */ -}}
 {{- $settings := include "culvert.settings" . | fromJson }}
-{{- $suffix := $settings.suffix }}
 {{- if $settings.ipam.crds }}
-# Generated from deploy/ipam/crds/crds.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
 {{- if and $settings.ipam.enabled (include "culvert.ipam.ownsCrd" (list $ "ciliumnodes.cilium.io")) }}
 ---
-# SPDX-License-Identifier: Apache-2.0
 # CRDs for Cilium's address management kinds. A cluster that has Cilium's own CRDs keeps them (docs/reference/ipam.md).
 #
 # Unknown fields are preserved: Cilium stores more in a CiliumNode than is described here, and pruning a misspelt selector

@@ -1,8 +1,6 @@
+{{- /* SPDX-License-Identifier: Apache-2.0 */ -}}
 {{- $settings := include "culvert.settings" . | fromJson }}
-{{- $suffix := $settings.suffix }}
 {{- if $settings.ipam.cloud }}
-# Generated from deploy/ipam/eni/rbac.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
-# SPDX-License-Identifier: Apache-2.0
 # The operator's additional rights in the cloud modes.
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole

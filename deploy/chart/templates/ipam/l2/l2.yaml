@@ -1,8 +1,6 @@
+{{- /* SPDX-License-Identifier: Apache-2.0 */ -}}
 {{- $settings := include "culvert.settings" . | fromJson }}
-{{- $suffix := $settings.suffix }}
 {{- if $workload := $settings.ipam.l2 }}
-# Generated from deploy/ipam/l2/l2.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
-# SPDX-License-Identifier: Apache-2.0
 # Answers ARP and NDP requests for the addresses of Services. It is the agent's program without pod addresses.
 apiVersion: v1
 kind: ServiceAccount
@@ -116,16 +114,7 @@ spec:
         {{- range $key, $value := $workload.podLabels }}
         {{ toJson $key }}: {{ toJson $value }}
         {{- end }}
-      annotations:
-        {{- if not (hasKey ($workload.podAnnotations | default dict) "prometheus.io/scrape") }}
-        prometheus.io/scrape: "true"
-        {{- end }}
-        {{- if not (hasKey ($workload.podAnnotations | default dict) "prometheus.io/port") }}
-        prometheus.io/port: "9878"
-        {{- end }}
-        {{- range $key, $value := $workload.podAnnotations }}
-        {{ toJson $key }}: {{ toJson $value }}
-        {{- end }}
+      annotations: {{ mergeOverwrite (dict "prometheus.io/scrape" "true" "prometheus.io/port" "9878") ($workload.podAnnotations | default dict) | toJson }}
     spec:
       {{- with $workload.affinity }}
       affinity: {{ toJson . }}
@@ -134,22 +123,10 @@ spec:
       priorityClassName: system-node-critical
       hostNetwork: true
       nodeSelector: {{ merge (dict "kubernetes.io/os" "linux") ($workload.nodeSelector | default dict) | toJson }}
-      {{- with $workload.tolerations }}
-      tolerations: {{ toJson . }}
-      {{- else }}
-      tolerations:
-      - {effect: NoSchedule, operator: Exists}
-      - {effect: NoExecute, operator: Exists}
-      - {key: CriticalAddonsOnly, operator: Exists}
-      {{- end }}
+      {{- include "culvert.daemonSetTolerations" $workload.tolerations }}
       securityContext:
         seccompProfile: {type: RuntimeDefault}
-      {{- with $settings.pullSecrets }}
-      imagePullSecrets:
-      {{- range . }}
-      - {name: {{ quote . }}}
-      {{- end }}
-      {{- end }}
+      {{- include "culvert.pullSecrets" $settings }}
       containers:
       - name: ipam
         image: {{ include "culvert.image" (list $ "ipam") | quote }}
@@ -158,15 +135,7 @@ spec:
         {{- end }}
         args: [agent]
         env:
-        - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
-        {{- range $name, $value := $workload.env }}
-        - {name: {{ quote $name }}, value: {{ toJson $value }}}
-        {{- end }}
-        - {name: CILIUM_L2_ANNOUNCEMENTS_STATE_FILE, value: /var/run/ipam-l2/announced.json}
-        - {name: ADMIN_ADDRESS, value: "[::]:9878"}
-        - {name: RUST_LOG, value: {{ .Values.logLevel | quote }}}
-        - {name: RUST_BACKTRACE, value: "1"}
-        - {name: LOG_FORMAT, value: json}
+        {{- include "culvert.env" (list $ $settings "ipam-l2" $workload.env) }}
         ports:
         - {name: admin, containerPort: 9878}
         readinessProbe:

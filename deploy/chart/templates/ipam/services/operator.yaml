@@ -1,8 +1,6 @@
+{{- /* SPDX-License-Identifier: Apache-2.0 */ -}}
 {{- $settings := include "culvert.settings" . | fromJson }}
-{{- $suffix := $settings.suffix }}
 {{- if $workload := $settings.ipam.operator }}
-# Generated from deploy/ipam/services/operator.yaml: `BLESS=1 cargo test -p e2e --lib chart` writes this file.
-# SPDX-License-Identifier: Apache-2.0
 # The operator. Each part that it runs has a role of its own.
 apiVersion: v1
 kind: ServiceAccount
@@ -74,16 +72,7 @@ spec:
         {{- range $key, $value := $workload.podLabels }}
         {{ toJson $key }}: {{ toJson $value }}
         {{- end }}
-      annotations:
-        {{- if not (hasKey ($workload.podAnnotations | default dict) "prometheus.io/scrape") }}
-        prometheus.io/scrape: "true"
-        {{- end }}
-        {{- if not (hasKey ($workload.podAnnotations | default dict) "prometheus.io/port") }}
-        prometheus.io/port: "9234"
-        {{- end }}
-        {{- range $key, $value := $workload.podAnnotations }}
-        {{ toJson $key }}: {{ toJson $value }}
-        {{- end }}
+      annotations: {{ mergeOverwrite (dict "prometheus.io/scrape" "true" "prometheus.io/port" "9234") ($workload.podAnnotations | default dict) | toJson }}
     spec:
       {{- with $workload.affinity }}
       affinity: {{ toJson . }}
@@ -101,7 +90,7 @@ spec:
       - {key: node.cloudprovider.kubernetes.io/uninitialized, operator: Exists}
       - {key: node-role.kubernetes.io/control-plane, operator: Exists}
       - {key: node.cilium.io/agent-not-ready, operator: Exists}
-      - {key: cni.istio.io/not-ready, operator: Exists}
+      - {key: {{ quote $settings.taint }}, operator: Exists}
       - {key: CriticalAddonsOnly, operator: Exists}
       {{- range $workload.tolerations }}
       - {{ toJson . }}
@@ -111,12 +100,7 @@ spec:
         runAsUser: 1337
         runAsGroup: 1337
         seccompProfile: {type: RuntimeDefault}
-      {{- with $settings.pullSecrets }}
-      imagePullSecrets:
-      {{- range . }}
-      - {name: {{ quote . }}}
-      {{- end }}
-      {{- end }}
+      {{- include "culvert.pullSecrets" $settings }}
       containers:
       - name: ipam
         image: {{ include "culvert.image" (list $ "ipam") | quote }}
@@ -129,13 +113,7 @@ spec:
         - secretRef: {name: cilium-{{ . }}, optional: true}
         {{- end }}
         env:
-        {{- range $name, $value := $workload.env }}
-        - {name: {{ quote $name }}, value: {{ toJson $value }}}
-        {{- end }}
-        - {name: ADMIN_ADDRESS, value: "[::]:9234"}
-        - {name: RUST_LOG, value: {{ .Values.logLevel | quote }}}
-        - {name: RUST_BACKTRACE, value: "1"}
-        - {name: LOG_FORMAT, value: json}
+        {{- include "culvert.env" (list $ $settings "ipam-operator" $workload.env) }}
         ports:
         - {name: admin, containerPort: 9234}
         readinessProbe:
