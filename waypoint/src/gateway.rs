@@ -20,7 +20,6 @@ mod snapshot;
 mod socket;
 mod tls;
 mod udp;
-mod udp_shares;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
@@ -32,6 +31,7 @@ use l7_proxy::proxy::Proxy;
 use l7_rules::gateway::Listeners;
 use ops::handshake_limiter::HandshakeLimiter;
 use ops::metrics::Metrics;
+use ops::quota::SharedQuota;
 use parking_lot::Mutex;
 use tokio::sync::watch;
 use tracing::warn;
@@ -78,6 +78,7 @@ pub struct Gateway {
     pub(crate) rejected: Mutex<BTreeMap<String, String>>,
     handshakes: Arc<HandshakeLimiter>,
     connections: Arc<HandshakeLimiter>,
+    udp_flows: SharedQuota,
     refusals: Refusals,
     metrics: Metrics,
 }
@@ -92,6 +93,8 @@ impl Gateway {
             rejected: Mutex::default(),
             handshakes: HandshakeLimiter::new(config.handshakes),
             connections: HandshakeLimiter::new(proxy.limits.connections),
+            // Clients from outside open the flows, so the gateway's own namespace gets no more than another.
+            udp_flows: SharedQuota::new(config.total_udp_flows, ""),
             refusals: Refusals::new(Arc::clone(&proxy.recorder), metrics.clone()),
             metrics,
             proxy,

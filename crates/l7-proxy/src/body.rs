@@ -19,13 +19,13 @@ use http_body_util::{BodyExt as _, Either, Empty, Full};
 use hyper::body::{Body, Frame, Incoming, SizeHint};
 use l7_rules::gateway::headers::remove_untrusted_trailers;
 use l7_rules::validate;
+use ops::quota::QuotaPermit;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Sleep, sleep};
 
 use crate::body::grpc_messages::{MessageCounter, RequestBodyStats};
 use crate::body::timer::UploadProgress;
 use crate::failure::Failure;
-use crate::quota::QuotaPermit;
 
 /// The error type of all bodies in this crate.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;

@@ -24,7 +24,6 @@
 //! | [`failure`] | why a connection or request failed |
 //! | [`request_history`] | recent requests, for policy dry runs |
 //! | [`explain`], `simulation` | runs a hypothetical call through the same code, and collects its decisions |
-//! | [`quota`] | limits that namespaces share |
 //! | [`proxy`], [`state`], [`local`] | what all connections share: pools, xDS state, own identity and limits |
 
 pub mod body;
@@ -48,7 +47,6 @@ pub mod otlp;
 pub mod plugin;
 pub mod policy;
 pub mod proxy;
-pub mod quota;
 mod request;
 pub mod request_history;
 pub mod revoked;

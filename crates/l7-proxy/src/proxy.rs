@@ -7,18 +7,21 @@ use std::net::IpAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use admin_api::cause::Code;
 use hbone::Pool;
 use http::HeaderValue;
 use identity::Certificates;
 use l7_rules::detect::HttpVersion;
 use l7_rules::rate_limit::BucketStore;
 use l7_rules::settings::TrafficKind;
+use ops::quota::SharedQuota;
 use ops::shutdown::DrainSignal;
 use ops::workers::{WorkerId, Workers};
 
 use crate::dial_guard::DialGuard;
 use crate::endpoints::dns::DnsCache;
 use crate::endpoints::{DestinationState, Endpoints, ResolvedEndpoint};
+use crate::failure::Denial;
 use crate::local::{Limits, LocalInfo};
 use crate::plugin::Plugins;
 use crate::policy;
@@ -26,7 +29,6 @@ use crate::policy::inbound::InboundCaller;
 use crate::policy::tracker::ConnectionTracker;
 use crate::policy::{ConnectionAttrs, ConnectionVerdict, EffectivePolicies};
 use crate::proxy::protocol_cache::ProtocolCache;
-use crate::quota::Quota;
 use crate::request_history::RequestHistory;
 use crate::simulation::Simulation;
 use crate::state::{SharedState, own_workload};
@@ -61,7 +63,7 @@ pub struct Proxy {
     pub upgrades: Vec<HeaderValue>,
     pub dial_guard: DialGuard,
     /// The open connections, by the namespace of their client.
-    pub connection_quota: Quota,
+    pub connection_quota: SharedQuota,
     pub draining: DrainSignal,
     pub protocol_cache: ProtocolCache,
     pub hostnames: DnsCache,
@@ -70,11 +72,11 @@ pub struct Proxy {
     pub history: RequestHistory,
     pub plugins: Plugins,
     /// The mirrored requests in flight, by the namespace of their route.
-    pub(crate) mirror_quota: Quota,
+    pub(crate) mirror_quota: SharedQuota,
     /// The bytes that are buffered for ext_authz, by the namespace of their client.
-    pub(crate) body_quota: Quota,
+    pub(crate) body_quota: SharedQuota,
     /// The memory of encoders, by the namespace of their route.
-    pub(crate) compression_quota: Quota,
+    pub(crate) compression_quota: SharedQuota,
     /// Set in a copy that explains a call.
     pub(crate) simulation: Option<Simulation>,
     per_worker: Box<[WorkerPools]>,
@@ -111,7 +113,7 @@ impl Proxy {
             tunnels: Pool::new(parts.hbone.clone(), Arc::new(parts.certificates.clone())),
             http: HttpPool::new(max_idle, parts.limits.headers),
         });
-        let quota = |limit| Quota::new(limit, &parts.local.namespace);
+        let quota = |limit| SharedQuota::new(limit, &parts.local.namespace);
         Self {
             per_worker: per_worker.collect(),
             connection_quota: quota(parts.limits.connections),
@@ -200,7 +202,9 @@ impl Proxy {
             }
             let effective = match EffectivePolicies::lookup(&xds, attrs.service.as_ref()) {
                 Ok(effective) => effective,
-                Err(error) => return ConnectionVerdict::Missing(error.to_string().into()),
+                Err(error) => {
+                    return ConnectionVerdict::Missing(Denial::new(Code::NotServed, error));
+                }
             };
             let denial = policy::listener_denial(&xds, attrs);
             let denial = denial.or_else(|| effective.authorize_tcp(attrs).err());

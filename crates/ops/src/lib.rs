@@ -3,6 +3,7 @@
 //!
 //! - Start and stop: [`program`], [`env_vars`], [`duration`], [`file_watcher`], [`shutdown`]
 //! - Threads and connections: [`workers`], [`task`], [`listen`], [`serve`], [`http_server`], [`handshake_limiter`]
+//! - Limits that namespaces share: [`quota`]
 //! - Observability: [`logging`], [`metrics`], [`export`], [`health`], [`probe`], [`admin`], [`pprof`]
 //!
 //! Code that is specific to one daemon does not belong here. This crate knows nothing about pods, tunnels or policies.
@@ -21,6 +22,7 @@ pub mod metrics;
 pub mod pprof;
 pub mod probe;
 pub mod program;
+pub mod quota;
 pub mod serve;
 pub mod shutdown;
 pub mod task;

@@ -34,8 +34,9 @@ use parking_lot::RwLock;
 use cells::{CounterCell, GaugeCell, HistogramCell};
 #[cfg(target_os = "linux")]
 pub use handle_cache::HandleCache;
-use shares::Shares;
 pub use shares::namespace_of;
+
+use crate::quota::Quota;
 use text::escape;
 
 /// The cardinality and expiry limits of a registry.
@@ -101,7 +102,7 @@ struct Family {
     /// The family's gauges only increase, and are exposed as counters.
     monotonic: bool,
     series: HashMap<Arc<str>, Series>,
-    shares: Shares,
+    quota: Quota,
 }
 
 #[derive(Debug, Clone)]
@@ -312,8 +313,8 @@ impl Metrics {
         let limit = self.0.limits.series_per_family;
         let bounds = (kind == Kind::Histogram).then(|| family.buckets.unwrap_or(DEFAULT_BUCKETS));
         let weight = shares::weight(labels, bounds);
-        let full = !family.shares.has_room(namespace, weight, limit)
-            && !family.series.contains_key(labels);
+        let full =
+            weight > family.quota.room(namespace, limit) && !family.series.contains_key(labels);
         let labels = if full { OVERFLOW_LABEL } else { labels };
         if let Some(series) = family.series.get(labels) {
             return Some(series.cell.clone());
@@ -327,7 +328,7 @@ impl Metrics {
         };
         let namespace = namespace.map(Arc::from);
         if !full {
-            family.shares.add(namespace.as_ref(), weight);
+            family.quota.take(namespace.as_ref(), weight);
         }
         let series = Series {
             cell: cell.clone(),

@@ -7,6 +7,7 @@
 use std::collections::HashMap;
 use std::sync::Arc;
 
+use ops::quota::Quota;
 use parking_lot::Mutex;
 
 use crate::config::XdsMemoryLimits;
@@ -14,6 +15,9 @@ use crate::config::XdsMemoryLimits;
 /// What an entry of a list or tree costs besides its text: the string's header, unused capacity and the allocator's
 /// rounding.
 pub(super) const ENTRY_BYTES: usize = 64;
+
+/// All namespaces together may hold as much as this many of them.
+const FULL_NAMESPACES: usize = 4;
 
 /// The cost of holding a text in a collection.
 pub(super) fn text_bytes(text: &str) -> usize {
@@ -31,6 +35,10 @@ pub(super) enum OverBudget {
         "the clients of this namespace need more than {0} bytes of the control plane's memory (XDS_MAX_NAMESPACE_BYTES)"
     )]
     Namespace(usize),
+    #[error(
+        "the clients of all namespaces together have too little left of {0} bytes of the control plane's memory (XDS_MAX_NAMESPACE_BYTES)"
+    )]
+    AllNamespaces(usize),
 }
 
 /// The memory that each client and each namespace holds.
@@ -43,7 +51,7 @@ pub(super) struct Budgets {
 #[derive(Debug, Default)]
 struct HeldBytes {
     clients: Totals,
-    namespaces: Totals,
+    namespaces: Quota,
 }
 
 /// Bytes by owner. An owner that holds none has no entry.
@@ -134,11 +142,18 @@ impl Charge {
             return Err(OverBudget::Client(budgets.limits.client));
         }
         if let Some(namespace) = namespace {
-            let of_namespace = held.namespaces.get(namespace) - self.bytes + bytes;
+            let of_namespace = held.namespaces.held(namespace) - self.bytes + bytes;
             if of_namespace > budgets.limits.namespace {
                 return Err(OverBudget::Namespace(budgets.limits.namespace));
             }
-            held.namespaces.set(namespace, of_namespace);
+            let total = budgets.limits.namespace.saturating_mul(FULL_NAMESPACES);
+            if bytes > self.bytes
+                && bytes - self.bytes > held.namespaces.room(Some(namespace), total)
+            {
+                return Err(OverBudget::AllNamespaces(total));
+            }
+            held.namespaces.release(Some(namespace), self.bytes);
+            held.namespaces.take(Some(namespace), bytes);
         }
 
         held.clients.set(client, of_client);
@@ -208,6 +223,16 @@ mod tests {
         drop(charge);
 
         let held = budgets.held.lock();
-        assert!(held.clients.0.is_empty() && held.namespaces.0.is_empty());
+        assert!(held.clients.0.is_empty());
+        assert_eq!(held.namespaces.room(None, 1000), 1000);
+    }
+
+    #[test]
+    fn namespaces_share_a_total() {
+        let budgets = budgets();
+        let charge = |name: &str| budgets.account(name, Some(name)).charge(100);
+        let _held = ["a", "b", "c", "d", "e"].map(|name| charge(name).unwrap());
+        assert_eq!(charge("f").unwrap_err(), OverBudget::AllNamespaces(600));
+        assert!(budgets.account("ztunnel", None).charge(100).is_ok());
     }
 }

@@ -5,6 +5,7 @@
 use std::collections::{BTreeSet, HashMap};
 use std::sync::Arc;
 
+use hbone::datagrams::QueueBudget;
 use l7_rules::gateway::{Listener, ListenerPort, Listeners};
 use ops::shutdown::{self, Shutdown};
 use proto::waypoint::listener::Kind;
@@ -12,7 +13,6 @@ use proto::waypoint::{ClientValidation, ServerTls};
 
 use super::secret::{Secret, Secrets};
 use super::tls::Termination;
-use super::udp_shares::UdpShares;
 
 #[derive(Default)]
 pub(super) struct Snapshot {
@@ -20,7 +20,8 @@ pub(super) struct Snapshot {
     pub(super) listeners: Option<Arc<Listeners>>,
     by_name: HashMap<Arc<str>, ActiveListener>,
     pub(super) backend_certificate: Option<Arc<Secret>>,
-    pub(super) udp_shares: UdpShares,
+    /// For the queued datagrams of each namespace that has a UDP listener.
+    pub(super) udp_queues: HashMap<Box<str>, QueueBudget>,
     pub(super) problems: BTreeSet<String>,
 }
 
@@ -59,7 +60,18 @@ impl Snapshot {
             let name = &listeners.backend_certificate;
             next.backend_certificate = next.secret(secrets, name, "backend client certificate");
         }
-        next.udp_shares = UdpShares::new(listeners.udp_listeners(), &previous.udp_shares);
+        // Open flows still count towards the previous budgets.
+        for namespace in listeners
+            .udp_listeners()
+            .map(|listener| listener.namespace())
+        {
+            let queues = previous
+                .udp_queues
+                .get(namespace)
+                .cloned()
+                .unwrap_or_default();
+            next.udp_queues.insert(namespace.into(), queues);
+        }
         next.listeners = Some(listeners);
         next
     }

@@ -8,6 +8,7 @@ use std::sync::Arc;
 
 use l7_proxy::gateway::Client;
 use l7_proxy::udp::Flow;
+use ops::quota::{QuotaPermit, fair_share};
 use ops::shutdown::DrainSignal;
 use ops::workers::WorkerId;
 use proxy_core::udp::{DropReason, count_dropped, count_eviction};
@@ -63,6 +64,8 @@ struct Flows {
     socket: Arc<UdpSocket>,
     port: u16,
     by_client: HashMap<SocketAddr, Arc<Flow>>,
+    /// One for each flow but the first, which a listener may always have.
+    permits: Vec<QuotaPermit>,
     /// Each returns its entry of the table.
     tasks: JoinSet<(SocketAddr, Arc<Flow>)>,
 }
@@ -79,6 +82,7 @@ impl Flows {
             port: socket.local_addr()?.port(),
             socket: Arc::new(UdpSocket::from_std(socket)?),
             by_client: HashMap::new(),
+            permits: Vec::new(),
             tasks: JoinSet::new(),
         })
     }
@@ -86,7 +90,6 @@ impl Flows {
     async fn run(mut self, closed: DrainSignal) -> io::Result<()> {
         let mut buffer = vec![0; 1 << 16];
         let mut closing = std::pin::pin!(closed.requested());
-        let mut snapshots = self.gateway.snapshot.subscribe();
         let result = loop {
             tokio::select! {
                 biased;
@@ -95,7 +98,6 @@ impl Flows {
                     Ok((client, flow)) => self.remove(client, &flow),
                     Err(panic) => break Err(io::Error::other(panic)),
                 },
-                Ok(()) = snapshots.changed() => self.evict_down_to(self.limit()),
                 received = self.socket.recv_from(&mut buffer) => match received {
                     Ok((length, client)) => self.dispatch(client, &buffer[..length]),
                     Err(error) => break Err(error),
@@ -116,6 +118,7 @@ impl Flows {
             .is_some_and(|current| Arc::ptr_eq(current, flow))
         {
             self.by_client.remove(&client);
+            self.permits.pop();
         }
     }
 
@@ -136,9 +139,15 @@ impl Flows {
         let snapshot = self.gateway.snapshot();
         let listener = Arc::clone(snapshot.listeners.as_ref()?.udp_listener(self.port)?);
         let config = self.gateway.config;
-        self.evict_down_to(self.limit() - 1);
+        if !self.by_client.is_empty() {
+            match self.acquire(listener.namespace()) {
+                Some(permit) => self.permits.push(permit),
+                None => self.evict(),
+            }
+        }
 
-        let flow = Arc::new(Flow::new(snapshot.udp_shares.queues(&listener)));
+        let queues = snapshot.udp_queues.get(listener.namespace());
+        let flow = Arc::new(Flow::new(queues.cloned().unwrap_or_default()));
         self.by_client.insert(client, Arc::clone(&flow));
         let proxy = Arc::clone(&self.gateway.proxy);
         let described = Client {
@@ -166,35 +175,36 @@ impl Flows {
         Some(flow)
     }
 
-    /// How many flows the listener may have now; at least one.
-    fn limit(&self) -> usize {
-        let (snapshot, config) = (self.gateway.snapshot(), &self.gateway.config);
-        let listener = snapshot
-            .listeners
-            .as_ref()
-            .and_then(|all| all.udp_listener(self.port));
-        let share =
-            listener.map(|listener| snapshot.udp_shares.flows(listener, config.total_udp_flows));
-        share.map_or(config.max_udp_flows, |share| {
-            share.min(config.max_udp_flows)
-        })
+    /// The permit for one more flow. A listener leaves room for the others of its namespace, as that does for other namespaces.
+    fn acquire(&self, namespace: &str) -> Option<QuotaPermit> {
+        let Gateway {
+            config,
+            udp_flows,
+            proxy,
+            ..
+        } = &*self.gateway;
+        let namespace = if namespace.is_empty() {
+            &proxy.local.namespace
+        } else {
+            namespace
+        };
+
+        let held = self.by_client.len();
+        if held >= config.max_udp_flows || fair_share(held, udp_flows.room(namespace)) == 0 {
+            return None;
+        }
+        udp_flows.acquire(namespace, 1)
     }
 
-    /// Closes the flows that have been idle for longest: most flows of a protocol like DNS are over long before their timeout.
-    fn evict_down_to(&mut self, count: usize) {
-        let excess = self.by_client.len().saturating_sub(count);
-        if excess == 0 {
-            return;
-        }
-        let mut flows = Vec::from_iter(
-            self.by_client
-                .iter()
-                .map(|(client, flow)| (flow.rank(), *client)),
-        );
-        flows.select_nth_unstable(excess - 1);
-        for flow in flows[..excess]
+    /// Closes the flow that has been idle for longest: most flows of a protocol like DNS are over long before their timeout.
+    fn evict(&mut self) {
+        let ranked = self
+            .by_client
             .iter()
-            .filter_map(|(_, client)| self.by_client.remove(client))
+            .map(|(client, flow)| (flow.rank(), *client));
+        if let Some(flow) = ranked
+            .min()
+            .and_then(|(_, client)| self.by_client.remove(&client))
         {
             flow.close();
             count_eviction();

@@ -14,9 +14,9 @@ use flate2::write::GzEncoder;
 use http::HeaderMap;
 use hyper::body::{Body, Frame};
 use l7_rules::gateway_policy::Encoding;
+use ops::quota::QuotaPermit;
 
 use super::{AnyBody, Error, PollFrame};
-use crate::quota::QuotaPermit;
 
 /// Levels for content that is compressed for each request: higher ones cost far more CPU than they save bytes.
 const GZIP_LEVEL: u32 = 4;

@@ -8,13 +8,13 @@ use std::net::{IpAddr, SocketAddr, ToSocketAddrs as _};
 use std::sync::Arc;
 use std::time::Duration;
 
+use ops::quota::{QuotaPermit, SharedQuota};
 use proxy_core::host_cache::{Answer, HostCache, is_usable};
 use tokio::task::spawn_blocking;
 use tokio::time::timeout;
 
 use crate::endpoints::{EndpointLocation, PickedEndpoint, ResolvedEndpoint};
 use crate::failure::Failure;
-use crate::quota::{Quota, QuotaPermit};
 
 /// Fixed TTLs for positive and negative results, because the system resolver reports none.
 const CACHE_TTL: Duration = Duration::from_secs(10);
@@ -28,14 +28,14 @@ const MAX_LOOKUPS: usize = 448;
 pub struct DnsCache {
     hosts: HostCache<Arc<str>>,
     /// The lookups in flight, by the namespace of their endpoint.
-    lookups: Quota,
+    lookups: SharedQuota,
 }
 
 impl DnsCache {
     pub(crate) fn new(own_namespace: &str) -> Self {
         Self {
             hosts: HostCache::default(),
-            lookups: Quota::new(MAX_LOOKUPS, own_namespace),
+            lookups: SharedQuota::new(MAX_LOOKUPS, own_namespace),
         }
     }
 

@@ -8,6 +8,7 @@ use hyper::body::Body as _;
 use l7_rules::route::{Destination, ForwardAction};
 use l7_rules::traffic::retry::RetryPolicy;
 use l7_rules::traffic::timeouts::Timeouts;
+use ops::quota::QuotaPermit;
 
 use super::RequestContext;
 use super::attempt::{Forwarder, Origin};
@@ -19,7 +20,6 @@ use crate::body::{AnyBody, RequestBody};
 use crate::downstream::DownstreamConnection;
 use crate::failure::Failure;
 use crate::policy::request_rules::Credentials;
-use crate::quota::QuotaPermit;
 
 impl RequestContext<'_> {
     /// Sends the request to the route's mirrors. `rewritten` is set for a cross-namespace route.

@@ -5,7 +5,8 @@ use std::collections::{BTreeMap, HashSet};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use super::{Cell, Family, LastChange, OVERFLOW_LABEL, Series, Shares};
+use super::{Cell, Family, LastChange, OVERFLOW_LABEL, Series};
+use crate::quota::Quota;
 
 /// Users subtract these families to count open connections, so their series that differ only in `response_flags` expire
 /// together.
@@ -41,10 +42,10 @@ pub(super) fn expire(families: &mut BTreeMap<String, Family>, now: Instant, time
             is_active(series) || counts_connections && connections.contains(&without_flags(labels))
         });
         if family.series.len() < before {
-            family.shares = Shares::default();
+            family.quota = Quota::default();
             for (labels, series) in &family.series {
                 if **labels != *OVERFLOW_LABEL {
-                    family.shares.add(series.namespace.as_ref(), series.weight);
+                    family.quota.take(series.namespace.as_ref(), series.weight);
                 }
             }
         }

@@ -1,39 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Divides the series of a family among namespaces.
-//!
-//! Any namespace may add series until three quarters of the limit are taken. From then on, it may only while it has
-//! fewer than are free.
-
-use std::collections::HashMap;
-use std::sync::Arc;
+//! What a series takes of its family's [quota](crate::quota), and for which namespace.
 
 /// A series counts once for each started multiple of this in its label text. Istio's standard labels fit into one.
 const BYTES_PER_SERIES: usize = 1536;
 /// The same for the lines of a histogram, each of which repeats the labels. This bounds the size of a scrape.
 const BYTES_PER_HISTOGRAM: usize = 4096;
-
-/// How many series a family has, in total and for each namespace.
-#[derive(Debug, Default)]
-pub(super) struct Shares {
-    total: usize,
-    by_namespace: HashMap<Arc<str>, usize>,
-}
-
-impl Shares {
-    /// Whether a new series fits. Without a namespace, only the limit counts.
-    pub(super) fn has_room(&self, namespace: Option<&str>, weight: usize, limit: usize) -> bool {
-        let free = limit.saturating_sub(self.total);
-        let own = namespace.and_then(|namespace| self.by_namespace.get(namespace));
-        weight <= free && (free > limit / 4 || own.is_none_or(|own| *own < free))
-    }
-
-    pub(super) fn add(&mut self, namespace: Option<&Arc<str>>, weight: usize) {
-        self.total += weight;
-        if let Some(namespace) = namespace {
-            *self.by_namespace.entry(Arc::clone(namespace)).or_default() += weight;
-        }
-    }
-}
 
 /// How many series a label set counts as. `buckets` is set for a histogram.
 pub(super) fn weight(labels: &str, buckets: Option<&[f64]>) -> usize {
