@@ -67,6 +67,12 @@ pub const CULVERT_TYPE_URL_PREFIX: &str = "type.googleapis.com/culvert.";
 /// Prefix of the names of the [`security::Authorization`]s that are derived from Linkerd's policy. No object can have
 /// such a name.
 pub const LINKERD_POLICY_PREFIX: &str = "linkerd:";
+/// Istio's name for the policy in the root namespace that denies all plaintext.
+pub const STATIC_STRICT: &str = "istio_converted_static_strict";
+/// Istio's name for the policy of a PeerAuthentication is this, followed by that object's name.
+pub const PEER_AUTHENTICATION_PREFIX: &str = "converted_peer_authentication_";
+/// Starts the name of a policy that admits only a pod's waypoints.
+pub const REQUIRE_WAYPOINT_PREFIX: &str = "culvert_require_waypoint";
 
 /// The name of the [`waypoint::Policy`] that denies everything at a waypoint that does not know
 /// [`inbound::InboundPolicy`]. Other waypoints ignore it.

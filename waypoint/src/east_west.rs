@@ -15,12 +15,13 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use admin_api::cause::Code;
 use admin_api::explain::{Call, Decision, Passed};
 use admin_api::ztunnel::HopTarget;
 use hbone::Incoming;
 use hbone::wire::{GatewayRequest, RequestSource};
 use l7_proxy::downstream::DownstreamPeer;
-use l7_proxy::failure::Failure;
+use l7_proxy::failure::{Denial, Failure};
 use l7_proxy::labels::{ConnectionSecurity, MetricLabels};
 use l7_proxy::policy::tracker::TrackedConnection;
 use l7_proxy::policy::{self, ConnectionAttrs, ConnectionVerdict};
@@ -220,12 +221,12 @@ impl EastWestGateway {
             let port = attrs.destination.port();
             if !service.is_some_and(|service| route::exposes(service, port)) {
                 let reason = format!("port {port} of service {key} is no longer exposed");
-                return ConnectionVerdict::Denied(reason.into());
+                return ConnectionVerdict::Denied(Denial::other(reason));
             }
         }
         match own_workload(mesh, &self.proxy.local) {
             Ok(pod) => policy::decide(&mesh.policies_referenced_by(pod), attrs),
-            Err(error) => ConnectionVerdict::Missing(error.to_string().into()),
+            Err(error) => ConnectionVerdict::Missing(Denial::new(Code::NotServed, error)),
         }
     }
 

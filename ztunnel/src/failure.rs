@@ -1,13 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Connection errors and their `response_flags` metric label.
 //!
-//! Every connection failure is a [`Failure`]. The exhaustive match below is the only mapping from failures to flags.
+//! Every connection failure is a [`Failure`]. The exhaustive matches below are the only mapping from failures to flags and causes.
 
 use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 use std::{fmt, io};
 
+use admin_api::cause::{Cause, Code};
 use hbone::wire::MalformedRequest;
 use hbone::{InnerTunnelError, OpenError, TunnelError};
 use identity::{CertificateError, InvalidCertificate, tls};
@@ -22,7 +23,7 @@ use crate::route::{InboundRouteError, RouteError};
 pub(crate) enum Failure {
     /// Denied by a policy, or because a policy that the workload references is missing.
     #[error("{1}")]
-    Denied(Box<mesh::DenyReason>, Arc<str>),
+    Denied(Box<mesh::DenyReason>, Arc<str>, Box<Cause>),
     #[error("{0}")]
     NetworkPolicy(Arc<network_policy::Denial>),
     /// Allowed when it opened, denied after a policy change.
@@ -189,6 +190,35 @@ impl Failure {
             | Self::ClientHandshake { throttle, .. } => *throttle == ThrottleDecision::Suppress,
             _ => false,
         }
+    }
+
+    pub(crate) fn cause(&self) -> Cause {
+        let code = match self {
+            Self::Denied(_, _, cause) => return Cause::clone(cause),
+            Self::NetworkPolicy(denial) => return mesh::network_policy_cause(denial),
+            Self::PolicyChanged(_) => Code::PolicyChanged,
+            Self::NoRoute(error) => error.code(),
+            Self::InboundRejected(error) => error.code(),
+            Self::Loop(_) | Self::OnDemand(_) | Self::Dns(_) => Code::NoRoute,
+            Self::PodBinding(_) => Code::NotServed,
+            Self::Socks5(_)
+            | Self::Socks5Timeout(_)
+            | Self::Socks5Truncated
+            | Self::Malformed(_)
+            | Self::TransportHeader(_)
+            | Self::ClientProtocol(_)
+            | Self::ClientHandshake { .. } => Code::InvalidRequest,
+            Self::Connect { .. } | Self::ConnectTimeout { .. } => Code::ConnectFailed,
+            Self::Tunnel(error) => proxy_core::explain::tunnel_code(error),
+            Self::SameNodeRejected { .. } => Code::TunnelRefused,
+            Self::Certificate { .. }
+            | Self::LocalTls(_)
+            | Self::InvalidCertificate { .. }
+            | Self::Revoked(_) => Code::Certificate,
+            Self::Limit(_) => Code::Overflow,
+            Self::Relay(_) | Self::PodGone | Self::Drained => Code::Closed,
+        };
+        code.into()
     }
 
     pub(crate) fn flag(&self) -> ResponseFlag {

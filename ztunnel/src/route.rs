@@ -32,6 +32,7 @@ mod unresolved;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use admin_api::cause::Code;
 pub use declared::{declared_address, reroute_declared};
 use gateway::{through_gateway, through_remote_waypoint};
 use hbone::wire::Authority;
@@ -228,6 +229,18 @@ pub enum RouteError {
         host: Arc<str>,
         reason: HostError,
     },
+}
+
+impl RouteError {
+    pub(crate) fn code(&self) -> Code {
+        match self {
+            Self::NoEndpoint { reason, .. } => reason.code(),
+            Self::NoHopEndpoint { .. } | Self::NoAddress(_) | Self::NoGateway { .. } => {
+                Code::NoUsableEndpoint
+            }
+            _ => Code::NoRoute,
+        }
+    }
 }
 
 /// The purpose of a referenced intermediate hop.

@@ -278,7 +278,7 @@ impl Recorder {
             failure.flag(),
             failure.to_string(),
         );
-        entry.details = failure_entry::details(fields);
+        entry.details = failure_entry::details(fields, failure.cause());
         entry.src_identity = fields.labels.source_identity().map(ToString::to_string);
         self.recent_failures.push(entry);
     }
@@ -291,7 +291,8 @@ impl Recorder {
         reason: String,
     ) {
         let (reporter, flag) = (Reporter::Source, ResponseFlag::Dns);
-        let entry = failure_entry::anonymous(reporter, source, listener, flag, reason);
+        let mut entry = failure_entry::anonymous(reporter, source, listener, flag, reason);
+        entry.details.cause = admin_api::cause::Code::NoRoute.into();
         self.recent_failures.push(entry);
     }
 

@@ -6,6 +6,7 @@ use std::net::{IpAddr, SocketAddr};
 
 use serde::{Deserialize, Serialize};
 
+use crate::cause::{Cause, Code, ObjectRef};
 use crate::hop::{Hop, PolicyVerdict};
 
 /// A hypothetical connection, request or flow, as it arrives at the end of a hop.
@@ -117,6 +118,8 @@ pub struct Report {
     /// The last failure of this client's real calls to this destination.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub last_failure: Option<String>,
+    #[serde(skip_serializing_if = "Cause::is_absent")]
+    pub last_failure_cause: Cause,
 }
 
 /// One result of a call at one proxy. A waypoint's `GET /debug/explain` has a single one.
@@ -127,6 +130,8 @@ pub struct Decision {
     /// The deciding rule, or why the call fails.
     #[serde(rename = "why")]
     pub reason: String,
+    #[serde(skip_serializing_if = "Cause::is_absent")]
+    pub cause: Cause,
     /// The status of a response that the proxy sends itself.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub status: Option<u16>,
@@ -139,6 +144,9 @@ pub struct Decision {
     /// The evaluated policies.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub policies: Vec<String>,
+    /// The objects behind [`Self::policies`].
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub policy_objects: Vec<ObjectRef>,
     /// How the call compares with the rules of policies and routes.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub rules: Vec<String>,
@@ -154,9 +162,14 @@ pub struct Decision {
     /// The matching route rule.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub route: Option<String>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub route_object: Option<ObjectRef>,
     /// NAMESPACE/HOST:PORT of the backend, or the proxy's own response.
     #[serde(rename = "leadsTo", skip_serializing_if = "Option::is_none")]
     pub destination: Option<String>,
+    /// The `Location` of a redirect.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub location: Option<String>,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub subset: Option<String>,
     /// What could still refuse the call, and was not evaluated.
@@ -195,12 +208,13 @@ impl Decision {
     pub fn allowing(reason: impl ToString) -> Self {
         Self {
             allowed: true,
-            ..Self::refusing(reason)
+            ..Self::refusing(Code::Allowed, reason)
         }
     }
 
-    pub fn refusing(reason: impl ToString) -> Self {
+    pub fn refusing(cause: impl Into<Cause>, reason: impl ToString) -> Self {
         Self {
+            cause: cause.into(),
             reason: reason.to_string(),
             ..Self::default()
         }
@@ -229,7 +243,9 @@ impl From<PolicyVerdict> for Decision {
         Self {
             allowed: verdict.allowed,
             reason: verdict.reason,
+            cause: verdict.cause,
             policies: verdict.policies,
+            policy_objects: verdict.policy_objects,
             ..Self::default()
         }
     }

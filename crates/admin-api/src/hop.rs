@@ -3,6 +3,7 @@
 
 use serde::{Deserialize, Serialize};
 
+use crate::cause::{Cause, ObjectRef};
 use crate::open::open_enums;
 
 /// The client or server workload of a hop.
@@ -95,9 +96,14 @@ pub struct PolicyVerdict {
     /// The deciding rule, or why no rule applies.
     #[serde(rename = "why")]
     pub reason: String,
+    #[serde(skip_serializing_if = "Cause::is_absent")]
+    pub cause: Cause,
     /// The evaluated policies, including those in dry-run mode.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub policies: Vec<String>,
+    /// The objects behind [`Self::policies`].
+    #[serde(rename = "policyObjects", skip_serializing_if = "Vec::is_empty")]
+    pub policy_objects: Vec<ObjectRef>,
 }
 
 open_enums!(Transport, HopTarget);

@@ -59,6 +59,9 @@ pub struct Finding {
     /// `error`, `warning` or `info`.
     pub severity: String,
     pub fix: String,
+    /// Set if the object is right, and this node cannot do what it asks for.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub node: Option<String>,
 }
 
 impl Problems {
@@ -120,6 +123,19 @@ pub struct AffectedTraffic {
     pub hosts: Vec<String>,
     /// Traffic to any service or pod of the object's namespace.
     pub namespace: bool,
+    /// Traffic from any pod of the object's namespace.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub clients: bool,
+}
+
+/// `/debug/network_policy?source=IP&destination=IP:PORT`: the NetworkPolicies that block this TCP connection, if the CNI
+/// enforces them. There are none if the mesh enforces them itself.
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct BlockingPolicies {
+    /// `ingress` or `egress`.
+    pub direction: String,
+    pub policies: Vec<crate::cause::ObjectRef>,
 }
 
 /// `/debug/connections`: a replica's open xDS streams, by id.

@@ -5,6 +5,7 @@
 //! |---|---|
 //! | [`mesh`] | the workloads, services and policies in both proxies' `/config_dump` |
 //! | [`ztunnel`], [`waypoint`] | the rest of each proxy's `/config_dump`, and its `/debug/explain` |
+//! | [`cause`] | why a call is allowed, refused or fails |
 //! | [`explain`] | what one proxy would do with a call |
 //! | [`dry_run`], [`tap`] | policy dry runs and live events of both proxies |
 //! | [`test_app`] | the pods of the connectivity test |
@@ -19,6 +20,7 @@
 //! - an unknown key is ignored, and a key that some program lacks has a default;
 //! - an enum has a variant for unknown values.
 
+pub mod cause;
 pub mod dry_run;
 pub mod explain;
 mod hop;

@@ -7,6 +7,8 @@ use std::net::SocketAddr;
 
 use serde::{Deserialize, Serialize};
 
+use crate::cause::Cause;
+
 /// The keys of the config dump beside those of [`crate::mesh::Mesh`].
 #[derive(Debug, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
@@ -36,6 +38,8 @@ pub struct CertificateDetails {
 #[derive(Debug, Clone, Default, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct FailureDetails {
+    #[serde(skip_serializing_if = "Cause::is_absent")]
+    pub cause: Cause,
     /// NAMESPACE/WORKLOAD of the client.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub caller: Option<String>,

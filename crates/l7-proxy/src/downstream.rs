@@ -18,6 +18,7 @@ use tokio::sync::Notify;
 pub use self::transport::Transport;
 use crate::destination::{Destination, ListenerClient};
 use crate::endpoints::{ClientTarget, Reach};
+use crate::failure::Denial;
 use crate::failure::Failure;
 use crate::labels::peer_attributes;
 use crate::policy::ConnectionAttrs;
@@ -282,7 +283,7 @@ impl DownstreamConnection {
     ///
     /// # Errors
     /// The reason for the denial.
-    pub(crate) fn check_ingress(&self, to: &l7_rules::route::Destination) -> Result<(), Arc<str>> {
+    pub(crate) fn check_ingress(&self, to: &l7_rules::route::Destination) -> Result<(), Denial> {
         let Some(service) = self.destination.service() else {
             return Ok(());
         };
@@ -293,10 +294,9 @@ impl DownstreamConnection {
             && is_other(self.peer.namespace())
         {
             let (service, backend) = (service.key(), &to.hostname);
-            return Err(format!(
+            return Err(Denial::other(format_args!(
                 "{service} has ingress-use-waypoint at a shared waypoint, so only its own clients reach {backend} through it"
-            )
-            .into());
+            )));
         }
         Ok(())
     }

@@ -6,6 +6,7 @@ use std::future::poll_fn;
 use std::pin::pin;
 use std::sync::Arc;
 
+use admin_api::cause::Code;
 use admin_api::explain::{self as api, Decision, Payload};
 use admin_api::ztunnel::Transport;
 use l7_rules::plugin::PluginKind;
@@ -60,7 +61,7 @@ pub async fn explain(proxy: &Proxy, downstream: &Downstream, payload: &Payload) 
             let reason = "the port's name, its appProtocol or a route declares plaintext HTTP, so any other protocol is refused";
             vec![Decision {
                 status: Some(400),
-                ..Decision::refusing(reason)
+                ..Decision::refusing(Code::InvalidRequest, reason)
             }]
         }
         (Protocol::Detect, None) if !was_http() => {
@@ -121,6 +122,7 @@ async fn run_all(
             Err(failure) => Decision {
                 allowed: matches!(failure, Failure::Redirected { .. }),
                 reason: failure.to_string(),
+                cause: failure.cause(),
                 status: (mode == Mode::Request).then(|| failure.status().as_u16()),
                 is_retried: failure.is_connect_failure(),
                 ..decision.clone()
@@ -142,6 +144,7 @@ async fn run_once(proxy: Arc<Proxy>, downstream: Downstream, mode: Mode) -> Trac
         downstream.tracked.attrs().service.as_ref(),
     ) {
         simulation.trace().decision.policies = policies.names().collect();
+        simulation.trace().decision.policy_objects = policies.objects().collect();
         for plugin in policies
             .plugins()
             .select(PluginKind::Network, downstream.destination.port_number())

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The failures of connections and requests. Each has a log message, a response flag and an HTTP status.
+//! The failures of connections and requests. Each has a log message, a cause, a response flag and an HTTP status.
 //!
-//! The exhaustive matches below are the only mapping from failures to flags and statuses.
+//! The exhaustive matches below are the only mapping from failures to causes, flags and statuses.
 
 use std::fmt::Display;
 use std::io;
@@ -9,6 +9,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::Duration;
 
+use admin_api::cause::{Cause, Code};
 use hbone::wire::MalformedRequest;
 use hbone::{InnerTunnelError, OpenError, TunnelError};
 use http::StatusCode;
@@ -29,7 +30,7 @@ pub enum Failure {
     Unserved(#[from] UnservedError),
     /// A policy denies it, or a policy that this waypoint's pod refers to is missing.
     #[error("{0}")]
-    Denied(Arc<str>),
+    Denied(Denial),
     /// The ext_authz server of a CUSTOM policy or an ExternalAuth filter did not allow the request.
     #[error("{0}")]
     ExtAuthzDenied(Arc<str>),
@@ -87,6 +88,7 @@ pub enum Failure {
     Tls {
         to: SocketAddr,
         server: Arc<str>,
+        fault: TlsFault,
         reason: Arc<str>,
     },
     #[error("cannot originate TLS to {server}: {reason}")]
@@ -131,6 +133,37 @@ pub enum Failure {
     /// The waypoint is shutting down.
     #[error("closed by drain")]
     Drained,
+}
+
+/// Why access is refused.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error("{text}")]
+pub struct Denial {
+    pub text: Arc<str>,
+    pub cause: Arc<Cause>,
+}
+
+impl Denial {
+    pub fn new(cause: impl Into<Cause>, text: impl Display) -> Self {
+        Self {
+            text: text.to_string().into(),
+            cause: Arc::new(cause.into()),
+        }
+    }
+
+    /// By a check that no policy configures.
+    pub fn other(text: impl Display) -> Self {
+        Self::new(Code::Denied, text)
+    }
+}
+
+/// What went wrong in the TLS handshake with an endpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum TlsFault {
+    NameMismatch,
+    Untrusted,
+    NotTls,
+    Other,
 }
 
 /// How a plugin ended a request or connection.
@@ -274,6 +307,27 @@ impl Flag {
         }
     }
 
+    /// The cause, where no more is known than the flag.
+    pub(crate) fn code(self) -> Code {
+        match self {
+            Self::None | Self::FaultInjected | Self::NoFilterConfig | Self::PluginError => {
+                Code::LocalReply
+            }
+            Self::NoRoute | Self::NoCluster => Code::NoRoute,
+            Self::NoHealthyUpstream => Code::NoUsableEndpoint,
+            Self::UpstreamConnectionFailure | Self::UpstreamRetryLimit => Code::ConnectFailed,
+            Self::UpstreamConnectionTermination => Code::BackendProtocol,
+            Self::UpstreamTimeout => Code::Timeout,
+            Self::Overflow => Code::Overflow,
+            Self::RateLimited => Code::RateLimited,
+            Self::DownstreamConnectionTermination => Code::Closed,
+            Self::DownstreamProtocolError => Code::InvalidRequest,
+            Self::Denied => Code::Denied,
+            Self::ExternalAuthorization => Code::ExternalAuthorization,
+            Self::Identity => Code::Certificate,
+        }
+    }
+
     /// The flag's bit in Envoy's attribute `response.flags`, or 0 if Envoy has none.
     pub(crate) fn envoy_bit(self) -> u64 {
         1 << match self {
@@ -337,6 +391,39 @@ impl Failure {
     pub(crate) fn no_endpoint(service: &Service, reason: NoEndpoint) -> Self {
         let name = format!("service {}", service.key()).into();
         Self::NoEndpoint { name, reason }
+    }
+
+    pub fn cause(&self) -> Cause {
+        let code = match self {
+            Self::Denied(denial) => return Cause::clone(&denial.cause),
+            Self::PolicyChanged(_) => Code::PolicyChanged,
+            Self::Jwt(JwtError::Expired | JwtError::NotYetValid) => Code::TokenOutOfDate,
+            Self::Jwt(JwtError::Issuer | JwtError::Audience) => Code::TokenNotAccepted,
+            Self::Jwt(
+                JwtError::JwksUnavailable | JwtError::NoMatchingKey | JwtError::Signature,
+            ) => Code::TokenNotVerified,
+            Self::Jwt(_) => Code::TokenMalformed,
+            Self::Unserved(UnservedError::NoPort { .. }) => Code::UnknownPort,
+            Self::Unserved(_) => Code::NotServed,
+            Self::NoEndpoint { reason, .. } => reason.code(),
+            Self::Tunnel(error) => proxy_core::explain::tunnel_code(error),
+            Self::Tls {
+                fault: TlsFault::NameMismatch,
+                ..
+            } => Code::BackendNameMismatch,
+            Self::Tls {
+                fault: TlsFault::Untrusted,
+                ..
+            } => Code::BackendUntrusted,
+            Self::Tls {
+                fault: TlsFault::NotTls,
+                ..
+            } => Code::BackendNotTls,
+            Self::TlsSettings { .. } => Code::BackendTlsSettings,
+            Self::Drained => Code::Closed,
+            other => other.flag().code(),
+        };
+        code.into()
     }
 
     pub fn flag(&self) -> Flag {

@@ -15,6 +15,7 @@ pub mod tracker;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
 
+use admin_api::cause::{Cause, Code, ObjectRef};
 use http::{HeaderName, request};
 use l7_rules::authz::jwt::{JwtError, JwtRule, VerifiedJwt};
 use l7_rules::authz::rbac::{
@@ -28,6 +29,7 @@ use l7_rules::telemetry::Telemetry;
 use mesh::{Connection, Decision as L4Decision, DenyReason, NamespacedHostname, PolicySet};
 use spiffe::SpiffeId;
 
+use crate::failure::Denial;
 use crate::policy::cross_namespace::CrossNamespaceTcpRoute;
 use crate::state::{UnservedError, XdsState};
 
@@ -60,8 +62,8 @@ pub struct ConnectionAttrs {
 pub enum ConnectionVerdict {
     Allowed,
     /// Undecided: a referenced policy has not been received yet.
-    Missing(Arc<str>),
-    Denied(Arc<str>),
+    Missing(Denial),
+    Denied(Denial),
 }
 
 /// Checks a connection against the L4 policies of the waypoint's own pod.
@@ -75,21 +77,21 @@ pub fn decide(policies: &PolicySet, conn: &ConnectionAttrs) -> ConnectionVerdict
     match mesh::authorize(policies, &connection) {
         L4Decision::Allow { .. } => ConnectionVerdict::Allowed,
         L4Decision::Deny { reason } => {
-            let message = reason.to_string().into();
+            let denial = Denial::new(reason.cause(policies), &reason);
             match reason {
-                DenyReason::Missing { .. } => ConnectionVerdict::Missing(message),
-                _ => ConnectionVerdict::Denied(message),
+                DenyReason::Missing { .. } => ConnectionVerdict::Missing(denial),
+                _ => ConnectionVerdict::Denied(denial),
             }
         }
     }
 }
 
 /// Why the GatewayPolicies of its listener refuse a TCP or TLS connection, if they do.
-pub(crate) fn listener_denial(xds: &XdsState, conn: &ConnectionAttrs) -> Option<Arc<str>> {
+pub(crate) fn listener_denial(xds: &XdsState, conn: &ConnectionAttrs) -> Option<Denial> {
     let denial = listener_policies(xds, conn)?
         .check_address(Some(conn.source_ip))
         .err()?;
-    Some(denial.to_string().into())
+    Some(Denial::other(denial))
 }
 
 pub(crate) fn listener_policies<'x>(
@@ -103,6 +105,21 @@ pub(crate) fn listener_policies<'x>(
         network_policy::Protocol::Udp => listeners.flow_policies(port),
         _ => listeners.connection_policies(port, server_name),
     })
+}
+
+/// The cause of a verdict that a rule has decided, or that needed none.
+pub(crate) fn verdict_cause(verdict: &rbac::Verdict<'_>) -> Cause {
+    let code = match verdict {
+        rbac::Verdict::Allowed(None) => Code::Allowed,
+        rbac::Verdict::Allowed(Some(_)) => Code::AllowedByRule,
+        rbac::Verdict::Denied(None) => Code::NoAllowRule,
+        rbac::Verdict::Denied(Some(_)) => Code::DeniedByRule,
+    };
+    Cause::new(code, verdict.rule().and_then(rule_object))
+}
+
+pub(crate) fn rule_object(rule: rbac::RuleRef<'_>) -> Option<ObjectRef> {
+    mesh::rule_object(rule.policy, rule.rule as usize)
 }
 
 /// A snapshot of the policies and JWT rules that apply to one destination.
@@ -192,18 +209,31 @@ impl EffectivePolicies {
         self.policies().map(|policy| policy.name().to_owned())
     }
 
+    pub(crate) fn objects(&self) -> impl Iterator<Item = ObjectRef> {
+        self.policies().filter_map(|policy| {
+            Some(ObjectRef {
+                dry_run: policy.is_dry_run(),
+                ..mesh::policy_object(policy.name())?
+            })
+        })
+    }
+
     /// A denial with its rule or, if none has matched, with the ALLOW policies that could have.
-    pub(crate) fn denial_reason(&self, verdict: &rbac::Verdict<'_>) -> String {
+    pub(crate) fn denial(&self, verdict: &rbac::Verdict<'_>) -> Denial {
         const MAX_LISTED: usize = 8;
 
         if verdict.rule().is_some() {
-            return verdict.to_string();
+            return Denial::new(verdict_cause(verdict), verdict);
         }
         let allowing = self
             .policies()
             .filter(|policy| policy.action() == rbac::Action::Allow && !policy.is_dry_run());
         let names = Vec::from_iter(allowing.map(Policy::name).take(MAX_LISTED));
-        format!("{verdict} ({})", names.join(", "))
+        let objects = names.iter().filter_map(|name| mesh::policy_object(name));
+        Denial::new(
+            Cause::new(Code::NoAllowRule, objects),
+            format_args!("{verdict} ({})", names.join(", ")),
+        )
     }
 
     /// The service's plugins, which include the waypoint's, or else the waypoint's.
@@ -337,9 +367,9 @@ impl EffectivePolicies {
     ///
     /// # Errors
     /// The reason for the denial.
-    pub(crate) fn authorize_tcp(&self, conn: &ConnectionAttrs) -> Result<Decision<'_>, Arc<str>> {
+    pub(crate) fn authorize_tcp(&self, conn: &ConnectionAttrs) -> Result<Decision<'_>, Denial> {
         if let Some(reason) = self.deny_all_reason(conn, TrafficKind::Opaque) {
-            return Err(reason.into());
+            return Err(Denial::other(reason));
         }
         let access = self.tcp_context(conn);
         let custom = self.custom_matches(&access).find(|custom| !custom.dry_run);
@@ -349,11 +379,15 @@ impl EffectivePolicies {
         {
             let reason = self.settings.ext_authz_config(authorizer).err();
             let reason = reason.unwrap_or("it can only check HTTP requests");
-            return Err(format!("denied by {rule}: authorizer {authorizer:?}: {reason}").into());
+            let cause = Cause::new(Code::ExternalAuthorization, rule_object(rule));
+            return Err(Denial::new(
+                cause,
+                format_args!("denied by {rule}: authorizer {authorizer:?}: {reason}"),
+            ));
         }
         let decision = self.decide(&access);
         match decision.verdict.is_denied() {
-            true => Err(self.denial_reason(&decision.verdict).into()),
+            true => Err(self.denial(&decision.verdict)),
             false => Ok(decision),
         }
     }

@@ -20,6 +20,7 @@ use crate::destination::Destination;
 use crate::endpoints::{PickedEndpoint, ResolvedEndpoint, UpstreamTransport};
 use crate::failure::Failure;
 use crate::local::LocalInfo;
+use crate::policy::verdict_cause;
 
 /// How often routing is repeated to find a rule's backends and faults. One with 0.25 % of the traffic is missed once in 30,000 times.
 const ROUTE_SAMPLES: u64 = 4096;
@@ -73,6 +74,8 @@ impl Simulation {
         access: &rbac::AccessContext<'_>,
     ) {
         let decision = &mut self.trace().decision;
+        // A denial replaces it.
+        decision.cause = verdict_cause(&rbac::decide(policies.clone(), access).verdict);
         decision.add_rules(rbac::explain(policies.clone(), access));
         if let Some(rule) = rbac::rule_on_address(policies, access, ASSUMED_ADDRESS) {
             decision.depends_on_address(rule);

@@ -422,21 +422,17 @@ impl Recorder {
 
     /// Adds a plugin's failure to the recent ones. The request's own record writes the access log and metrics.
     pub(crate) fn push_recent_failure(&self, conn: &ConnectionInfo, failure: &Failure) {
-        self.recent_failures.push(failure_entry::new(
-            conn,
-            failure.flag(),
-            failure.to_string(),
-        ));
+        self.recent_failures
+            .push(failure_entry::new(conn, failure.into()));
     }
 
     fn failure_entry(
         &self,
         conn: &ConnectionInfo,
         labels: &MetricLabels,
-        flag: Flag,
-        reason: String,
+        outcome: failure_entry::Outcome,
     ) -> FailureEntry {
-        let mut entry = failure_entry::new(conn, flag, reason);
+        let mut entry = failure_entry::new(conn, outcome);
         // An ingress gateway is the source in its own labels.
         if self.reporter != Reporter::Gateway {
             entry.details.caller = caller_name(&labels.source);
@@ -466,7 +462,7 @@ impl Recorder {
         }
         connection_tap::rejected(self, rejected.conn, &key.labels, failure);
 
-        let mut entry = self.failure_entry(rejected.conn, &key.labels, flag, failure.to_string());
+        let mut entry = self.failure_entry(rejected.conn, &key.labels, failure.into());
         entry.details.port = Some(rejected.port);
         entry.details.protocol = key.other_protocol().map(str::to_owned);
         self.log_rejection(rejected.conn, Some(&key.labels), failure);
@@ -475,11 +471,7 @@ impl Recorder {
 
     /// Records a connection that failed before it reached an endpoint.
     pub fn record_rejection(&self, conn: &ConnectionInfo, failure: &Failure) {
-        self.count_rejection(failure_entry::new(
-            conn,
-            failure.flag(),
-            failure.to_string(),
-        ));
+        self.count_rejection(failure_entry::new(conn, failure.into()));
         self.log_rejection(conn, None, failure);
     }
 
@@ -492,6 +484,7 @@ impl Recorder {
         let Some(suppressed) = self.throttle_rejection_log() else {
             return;
         };
+        let cause = failure.cause();
         tracing::event!(
             target: "access",
             parent: None,
@@ -504,6 +497,8 @@ impl Recorder {
                 dst.service = labels.and_then(MetricLabels::service_host),
                 direction = self.reporter.direction(),
                 response_flags = failure.flag().as_str(),
+                reason_code = %cause.code,
+                reason_objects = cause.listed_objects(),
                 error = %failure,
                 suppressed = (suppressed > 0).then_some(suppressed),
             },
@@ -513,11 +508,7 @@ impl Recorder {
 
     /// Records a tunnel that failed as a whole, for example in the handshake.
     pub fn record_tunnel_failure(&self, source: SocketAddr, failure: &Failure) {
-        self.count_rejection(failure_entry::anonymous(
-            source,
-            failure.flag(),
-            failure.to_string(),
-        ));
+        self.count_rejection(failure_entry::anonymous(source, failure.into()));
         let Some(suppressed) = self.throttle_rejection_log() else {
             return;
         };
@@ -602,12 +593,9 @@ impl TcpRecord {
         self.key.counter(&self.recorder, closed, flag).increment(1);
         let failure = result.as_ref().err();
         if let Some(failure) = failure.filter(|_| flag != Flag::None) {
-            let entry = self.recorder.failure_entry(
-                &self.conn,
-                &self.key.labels,
-                flag,
-                failure.to_string(),
-            );
+            let entry = self
+                .recorder
+                .failure_entry(&self.conn, &self.key.labels, failure.into());
             self.recorder.recent_failures.push(entry);
         }
         connection_tap::closed(self, failure);

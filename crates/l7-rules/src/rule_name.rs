@@ -20,6 +20,11 @@ pub struct RuleName {
 }
 
 impl RuleName {
+    /// `None` for a rule that has a name.
+    pub fn index(&self) -> Option<usize> {
+        self.rule.strip_prefix('#')?.parse().ok()
+    }
+
     /// Compiles the route's rate limit, which all its rules share and which is keyed by the route's name.
     pub(crate) fn rate_limit(route: &HttpRoute) -> Result<Option<Arc<RateLimit>>, String> {
         let Some(limit) = &route.rate_limit else {

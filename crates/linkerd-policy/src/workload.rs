@@ -34,7 +34,7 @@ impl Defaults {
         let get = |key| metadata.annotations.as_ref()?.get(key);
         let mut report = |key, reason| {
             let field = format!("metadata.annotations[{key}]");
-            problems.push(Problem { field, reason });
+            problems.push(Problem::new(field, reason));
         };
         let restriction = |key: &'static str| match get(key) {
             Some(text) => Some(Ok(text)),

@@ -9,6 +9,7 @@
 //! - a workload that references an unknown policy denies all connections. The policy usually arrives soon, so the
 //!   caller may wait for it before acting on the decision: see [`PolicySet::missing`].
 
+mod cause;
 mod explain;
 
 use std::fmt;
@@ -17,6 +18,7 @@ use std::sync::Arc;
 
 use spiffe::SpiffeId;
 
+pub use self::cause::{network_policy_cause, policy_object, rule_object};
 pub use self::explain::explain;
 use crate::policy::{
     Action, Clause, Enforcement, Match, Policy, RequestRules, Rule, RulesDigest,

@@ -17,6 +17,7 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use admin_api::cause::Code;
 use rand::{Rng, RngExt};
 use spiffe::SpiffeId;
 
@@ -69,6 +70,21 @@ pub enum NoEndpoint {
     NoCapacity,
     #[error("its endpoints are in other clusters, where it has no usable waypoint")]
     NoRemoteWaypoint,
+}
+
+impl NoEndpoint {
+    pub fn code(self) -> Code {
+        match self {
+            Self::Empty => Code::NoEndpoints,
+            Self::NoneReady(_) => Code::NoReadyEndpoint,
+            Self::Port(_) => Code::UnknownPort,
+            Self::NoneReachable
+            | Self::Locality
+            | Self::AllTried
+            | Self::NoCapacity
+            | Self::NoRemoteWaypoint => Code::NoUsableEndpoint,
+        }
+    }
 }
 
 /// Picks an endpoint for a connection from `source` to a service port.

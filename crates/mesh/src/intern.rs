@@ -95,6 +95,7 @@ impl Interner {
             member: _,
             linkerd: _,
             network_policy,
+            peer_authentication: _,
             udp_tunnel: _,
             draining: _,
             udp_services: _,

@@ -193,6 +193,7 @@ fn workload(entry: WorkloadEntry, location: &EntryLocation) -> Result<Workload, 
     })?;
     let template = WorkloadTemplate {
         network_policy: None,
+        peer_authentication: None,
         udp_tunnel: false,
         draining: false,
         udp_services: Box::default(),

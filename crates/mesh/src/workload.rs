@@ -95,6 +95,8 @@ pub struct WorkloadTemplate {
     pub linkerd: Option<Arc<Linkerd>>,
     /// What NetworkPolicies can match. `None` unless it is a pod of this cluster, and the mesh enforces them.
     pub network_policy: Option<Arc<network_policy::Pod>>,
+    /// NAMESPACE/NAME of the PeerAuthentication that sets its mode, if the control plane names it.
+    pub peer_authentication: Option<Arc<str>>,
     /// Whether its UDP is captured, so that it accepts CONNECT-UDP.
     pub udp_tunnel: bool,
     /// Whether it is being deleted but still serves, and so keeps its UDP flows.
@@ -161,6 +163,7 @@ impl Workload {
             member: None,
             linkerd: None,
             network_policy: None,
+            peer_authentication: None,
             udp_tunnel: false,
             draining: false,
             udp_services: Box::default(),

@@ -4,9 +4,11 @@
 use std::net::SocketAddr;
 use std::time::UNIX_EPOCH;
 
-use admin_api::explain::{Call, Report, refusal_status};
+use admin_api::cause::{Cause, Code};
+use admin_api::explain::{Call, Report};
 use admin_api::ztunnel::WorkloadSummary;
 use hbone::wire::Authority;
+use hbone::{InnerTunnelError, OpenError};
 use http::StatusCode;
 use mesh::Workload;
 use mesh::workload::TunnelProtocol;
@@ -103,6 +105,7 @@ pub fn other_cluster(workload: &Workload, own: &str) -> Option<String> {
 pub struct LastFailure {
     pub unix_milliseconds: u128,
     pub reason: String,
+    pub cause: Cause,
     /// Whether the configuration alone decides it, so that the explanation shows if it would happen again.
     pub is_predictable: bool,
 }
@@ -112,6 +115,7 @@ pub fn with_last_failure(mut report: Report, failure: Option<LastFailure>) -> Re
     let Some(LastFailure {
         unix_milliseconds,
         reason,
+        cause,
         is_predictable,
     }) = failure
     else {
@@ -123,16 +127,34 @@ pub fn with_last_failure(mut report: Report, failure: Option<LastFailure>) -> Re
         .as_millis()
         .saturating_sub(unix_milliseconds)
         / 1000;
-    report.last_failure =
-        (age <= MAX_FAILURE_AGE_SECONDS).then(|| format!("{age} s ago: {reason}"));
+    if age > MAX_FAILURE_AGE_SECONDS {
+        return report;
+    }
+    let reason = cause.describe(&reason);
+    report.last_failure = Some(format!("{age} s ago: {reason}"));
 
     // The next proxy explains its own refusals.
-    if age <= CURRENT_FAILURE_SECONDS && !is_predictable && refusal_status(&reason).is_none() {
+    if age <= CURRENT_FAILURE_SECONDS && !is_predictable && cause.code != Code::TunnelRefused {
         for decision in &mut report.decisions {
             decision.unchecked.push(format!(
                 "whether it still fails as it did {age} s ago: {reason}"
             ));
         }
     }
+    report.last_failure_cause = cause;
     report
+}
+
+/// Why a tunnel could not be opened.
+pub fn tunnel_code(error: &OpenError) -> Code {
+    match error {
+        OpenError::Rejected { .. }
+        | OpenError::InnerTunnel {
+            source: InnerTunnelError::Rejected { .. },
+            ..
+        } => Code::TunnelRefused,
+        OpenError::Certificate { .. } | OpenError::CertificateTimeout { .. } => Code::Certificate,
+        OpenError::PoolClosed => Code::Closed,
+        _ => Code::ConnectFailed,
+    }
 }

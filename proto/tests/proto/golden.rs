@@ -100,6 +100,7 @@ fn workload_workload() {
     check(
         workload::Workload {
             network_policy: None,
+            peer_authentication: String::new(),
             udp_services: Default::default(),
             udp_tunnel: false,
             draining: false,

@@ -5,6 +5,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use admin_api::cause::Code;
 use admin_api::explain::{Call, Decision, Payload, Protocol, Report};
 use hbone::wire::ConnectRequest;
 use http::{HeaderName, HeaderValue, Method, StatusCode};
@@ -86,18 +87,22 @@ impl Explainer {
             decisions,
             ..Report::default()
         };
-        let report = match (&parsed.identity, &self.gateway) {
-            (Some(identity), _) => {
-                let decisions = self.of_tunnel(worker, identity, parsed).await;
-                of_decisions(decisions.unwrap_or_else(|failure| vec![Decision::refusing(failure)]))
-            }
-            (None, Some(gateway)) => {
-                gateway::explain::explain(gateway, worker, parsed.address, &parsed.call).await
-            }
-            (None, None) => {
-                of_decisions(vec![Decision::refusing("this proxy accepts only tunnels")])
-            }
-        };
+        let report =
+            match (&parsed.identity, &self.gateway) {
+                (Some(identity), _) => {
+                    let decisions = self.of_tunnel(worker, identity, parsed).await;
+                    of_decisions(decisions.unwrap_or_else(|failure| {
+                        vec![Decision::refusing(failure.cause(), failure)]
+                    }))
+                }
+                (None, Some(gateway)) => {
+                    gateway::explain::explain(gateway, worker, parsed.address, &parsed.call).await
+                }
+                (None, None) => of_decisions(vec![Decision::refusing(
+                    Code::NotServed,
+                    "this proxy accepts only tunnels",
+                )]),
+            };
         let mut report = with_last_failure(
             Report {
                 cluster: proxy.local.cluster_id.to_string(),
@@ -194,6 +199,7 @@ impl Explainer {
             unix_milliseconds: failure.unix_milliseconds,
             is_predictable: predictable.iter().any(|flag| flag.as_str() == failure.flag),
             reason: failure.reason,
+            cause: failure.details.cause,
         })
     }
 }

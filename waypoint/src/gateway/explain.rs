@@ -4,6 +4,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use admin_api::cause::Code;
 use admin_api::explain::{Call, Decision, Payload, Protocol, Report};
 use l7_proxy::gateway::Client;
 use l7_rules::gateway::{Handshake, Listener, Listeners};
@@ -40,7 +41,7 @@ pub(crate) async fn explain(
     let proxy = &gateway.proxy;
     let snapshot = gateway.snapshot();
     let refusal = |reason: &dyn std::fmt::Display| Report {
-        decisions: vec![Decision::refusing(reason)],
+        decisions: vec![Decision::refusing(Code::NotServed, reason)],
         ..Report::default()
     };
     let Some(listeners) = &snapshot.listeners else {
@@ -77,7 +78,7 @@ pub(crate) async fn explain(
     ) {
         (Some(decision), _) => vec![decision],
         (None, Ok(downstream)) => l7_proxy::explain::explain(proxy, &downstream, &payload).await,
-        (None, Err(failure)) => vec![Decision::refusing(failure)],
+        (None, Err(failure)) => vec![Decision::refusing(failure.cause(), failure)],
     };
     for decision in &mut decisions {
         decision.listener = Some(format!(
@@ -235,9 +236,12 @@ fn terminate(
         Ok(Termination::Mesh(_)) => Some(Decision::unknown(
             "the identity in the client's certificate of the mesh",
         )),
-        Err(reason) => Some(Decision::refusing(Refusal::NoCertificate {
-            listener: Arc::clone(&listener.name),
-            reason: reason.clone(),
-        })),
+        Err(reason) => Some(Decision::refusing(
+            Code::Certificate,
+            Refusal::NoCertificate {
+                listener: Arc::clone(&listener.name),
+                reason: reason.clone(),
+            },
+        )),
     }
 }

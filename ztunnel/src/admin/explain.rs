@@ -9,6 +9,7 @@ mod arrival;
 mod names;
 mod path;
 
+use admin_api::cause::{Cause, Code, ObjectRef};
 use admin_api::ztunnel::{Explanation, PolicyVerdict, Transport, WorkloadSummary};
 use mesh::{Decision, EndpointHealth, PolicySet, Store, Workload};
 use network_policy::{Direction, Flow, Verdict};
@@ -61,7 +62,12 @@ fn summarize(ctx: ExplainContext<'_>, workload: &Workload) -> WorkloadSummary {
     }
 }
 
-fn evaluate(policies: &PolicySet, connection: &mesh::Connection<'_>) -> PolicyVerdict {
+/// `policies` are those of `server`.
+fn evaluate(
+    server: &Workload,
+    policies: &PolicySet,
+    connection: &mesh::Connection<'_>,
+) -> PolicyVerdict {
     let decision = mesh::authorize(policies, connection);
     let reason = match &decision {
         Decision::Allow { rule: None } => "no ALLOW policy applies".to_owned(),
@@ -71,7 +77,9 @@ fn evaluate(policies: &PolicySet, connection: &mesh::Connection<'_>) -> PolicyVe
     PolicyVerdict {
         allowed: decision.is_allowed(),
         reason,
+        cause: decision.cause(policies, server),
         policies: policies.names().map(|name| name.to_string()).collect(),
+        policy_objects: policies.objects(server),
     }
 }
 
@@ -86,7 +94,11 @@ fn apply_network_policies(
     for direction in Direction::BOTH {
         match store.network_policies().evaluate(flow, direction) {
             Verdict::NotIsolated => {}
-            Verdict::Allowed(policy) => verdict.policies.push(format!("NetworkPolicy {policy}")),
+            Verdict::Allowed(policy) => {
+                let object = ObjectRef::new("NetworkPolicy", &policy.to_string());
+                verdict.policies.push(object.title());
+                verdict.policy_objects.push(object);
+            }
             Verdict::Denied(denial) => {
                 let subject = store.workload_by_ip(ctx.network, flow.subject(direction).ip);
                 let is_captured = subject.is_some_and(|pod| {
@@ -95,6 +107,7 @@ fn apply_network_policies(
                 });
                 verdict.allowed = false;
                 verdict.reason = denial.to_string();
+                verdict.cause = mesh::network_policy_cause(&denial);
                 if *transport == Transport::Plain && !is_captured {
                     verdict.reason += ", if the CNI enforces it";
                 }
@@ -108,7 +121,30 @@ fn no_policy(reason: &str) -> PolicyVerdict {
     PolicyVerdict {
         allowed: true,
         reason: reason.to_owned(),
-        policies: Vec::new(),
+        cause: Code::Allowed.into(),
+        ..PolicyVerdict::default()
+    }
+}
+
+/// Why a connection goes no further.
+#[derive(Debug, Default)]
+pub(crate) struct Refusal {
+    pub cause: Cause,
+    pub reason: String,
+}
+
+impl Refusal {
+    pub(crate) fn new(cause: impl Into<Cause>, reason: impl ToString) -> Self {
+        Self {
+            cause: cause.into(),
+            reason: reason.to_string(),
+        }
+    }
+}
+
+impl From<Refusal> for admin_api::explain::Decision {
+    fn from(Refusal { cause, reason }: Refusal) -> Self {
+        Self::refusing(cause, reason)
     }
 }
 

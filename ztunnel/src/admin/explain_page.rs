@@ -5,6 +5,7 @@
 use std::net::SocketAddr;
 use std::time::Instant;
 
+use admin_api::cause::Code;
 use admin_api::explain::{Decision, Report};
 use admin_api::ztunnel::{Explanation, Failure, HopTarget, Transport, WorkloadSummary};
 use capture::contract::{DNS_PORT, UDP_PORTS};
@@ -17,7 +18,7 @@ use ops::admin::{AdminRequest, AdminResponse, json, text};
 use proxy_core::explain::{LastFailure, ParsedCall, summarize, with_last_failure};
 
 use super::AdminState;
-use super::explain::{Application, ExplainContext, ExplainQuery, arrive, explain};
+use super::explain::{Application, ExplainContext, ExplainQuery, Refusal, arrive, explain};
 
 const MAX_LISTED_SOCKETS: usize = 8;
 
@@ -57,10 +58,12 @@ pub(super) fn page(admin: &AdminState, request: &AdminRequest) -> AdminResponse 
         .then(|| pod_problem(admin, client))
         .flatten();
     explanation.notes = notes(&admin.mesh.read(), &explanation);
-    explanation.notes.extend(problem.clone());
+    explanation
+        .notes
+        .extend(problem.as_ref().map(|problem| problem.reason.clone()));
     if let Some(mut departure) = explanation.departure.take() {
         if let Some(problem) = problem {
-            departure.decisions = vec![Decision::refusing(problem)];
+            departure.decisions = vec![problem.into()];
         }
         complete_departure(admin, &explanation, &mut departure);
         explanation.departure = Some(departure);
@@ -89,7 +92,8 @@ pub(super) fn arrival_page(admin: &AdminState, request: &AdminRequest) -> AdminR
         let is_retried = parsed.identity.is_some() && application.protocol == Protocol::Tcp;
         decision = Decision {
             allowed: false,
-            reason: problem,
+            reason: problem.reason,
+            cause: problem.cause,
             is_retried,
             ..decision
         };
@@ -196,12 +200,13 @@ fn last_failure(admin: &AdminState, is_selected: impl Fn(&Failure) -> bool) -> O
     Some(LastFailure {
         unix_milliseconds: failure.unix_milliseconds,
         reason: failure.reason,
+        cause: failure.details.cause,
         is_predictable,
     })
 }
 
 /// Why this ztunnel refuses the traffic of a pod on its node, if it does.
-fn pod_problem(admin: &AdminState, pod: &WorkloadSummary) -> Option<String> {
+fn pod_problem(admin: &AdminState, pod: &WorkloadSummary) -> Option<Refusal> {
     let WorkloadSummary {
         workload, identity, ..
     } = pod;
@@ -210,10 +215,16 @@ fn pod_problem(admin: &AdminState, pod: &WorkloadSummary) -> Option<String> {
         .values()
         .find(|pod| format!("{}/{}", pod.info.namespace, pod.info.name) == *workload)
     else {
-        return Some(format!("{workload} is not served here (yet)"));
+        return Some(Refusal::new(
+            Code::NotServed,
+            format_args!("{workload} is not served here (yet)"),
+        ));
     };
     if let Some(error) = &served.binding_error {
-        return Some(format!("its connections are refused: {error}"));
+        return Some(Refusal::new(
+            Code::NotServed,
+            format_args!("its connections are refused: {error}"),
+        ));
     }
 
     let states = admin.certificates.states();
@@ -223,17 +234,19 @@ fn pod_problem(admin: &AdminState, pod: &WorkloadSummary) -> Option<String> {
         .state
     {
         CertificateState::Available { .. } => None,
-        CertificateState::Initializing => {
-            Some(format!("there is no certificate yet for {identity}"))
-        }
-        CertificateState::Unavailable(error) => {
-            Some(format!("there is no certificate for {identity}: {error}"))
-        }
+        CertificateState::Initializing => Some(Refusal::new(
+            Code::Certificate,
+            format_args!("there is no certificate yet for {identity}"),
+        )),
+        CertificateState::Unavailable(error) => Some(Refusal::new(
+            Code::Certificate,
+            format_args!("there is no certificate for {identity}: {error}"),
+        )),
     }
 }
 
 /// Reads the pod's socket table, so the application sees no connection.
-fn listener_problem(admin: &AdminState, application: &Application) -> Option<String> {
+fn listener_problem(admin: &AdminState, application: &Application) -> Option<Refusal> {
     let Application {
         workload,
         address,
@@ -284,8 +297,9 @@ fn listener_problem(admin: &AdminState, application: &Application) -> Option<Str
     } else {
         listed.join(", ")
     };
-    Some(format!(
-        "nothing listens on {address}; the pod listens on {others}"
+    Some(Refusal::new(
+        Code::NotListening,
+        format_args!("nothing listens on {address}; the pod listens on {others}"),
     ))
 }
 

@@ -5,6 +5,7 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use admin_api::cause::Code;
 use hbone::wire::Authority;
 use http::StatusCode;
 use mesh::workload::ApplicationProtocol;
@@ -47,6 +48,16 @@ pub enum InboundRouteError {
     UdpNotCaptured(SocketAddr),
     #[error("a UDP flow of another identity has the source {0}")]
     UdpPortTaken(SocketAddr),
+}
+
+impl InboundRouteError {
+    pub(crate) fn code(&self) -> Code {
+        match self {
+            Self::NoPort { .. } => Code::UnknownPort,
+            Self::ClosedPort(_) => Code::Denied,
+            _ => Code::NotServed,
+        }
+    }
 }
 
 impl InboundRouteError {

@@ -7,6 +7,7 @@
 use std::net::SocketAddr;
 use std::sync::Arc;
 
+use admin_api::cause::Cause;
 use hbone::wire::{Authority, DisplayAddr};
 use spiffe::SpiffeId;
 use tracing::Level;
@@ -82,7 +83,8 @@ impl ConnectionRecord {
         let attempts = (self.attempts > 1).then_some(self.attempts);
         let error = failure.map(|failure| error_text(failure, self.log_fields().labels.reporter));
         macro_rules! complete {
-            ($ends:expr, $level:expr) => {
+            ($ends:expr, $level:expr, $cause:expr) => {{
+                let cause: Option<&Cause> = $cause;
                 access_line!(
                     $ends,
                     $level,
@@ -91,19 +93,22 @@ impl ConnectionRecord {
                     bytes_recv = received,
                     duration = format!("{}ms", took.as_millis()),
                     attempts = attempts,
+                    reason_code = cause.map(|cause| tracing::field::display(&cause.code)),
+                    reason_objects = cause.and_then(Cause::listed_objects),
                     error = error.as_deref(),
                 )
-            };
+            }};
         }
         let Some(failure) = failure else {
             if tracing::enabled!(target: "access", Level::INFO) {
                 let (flow, port) = (Arc::clone(&self.flow), self.source_port);
-                ops::logging::defer(move || complete!(&flow.log_fields(port), Level::INFO));
+                ops::logging::defer(move || complete!(&flow.log_fields(port), Level::INFO, None));
             }
             return;
         };
         let fields = self.log_fields();
-        complete!(&fields, Level::ERROR);
+        let cause = failure.cause();
+        complete!(&fields, Level::ERROR, Some(&cause));
         if !tracing::enabled!(target: "access", Level::ERROR) {
             log_denied(&fields, failure);
         }
@@ -114,6 +119,7 @@ impl ConnectionRecord {
 /// identity appear.
 pub(super) fn log_failed(fields: &LogFields<'_>, failure: &Failure) {
     let error = error_text(failure, fields.labels.reporter);
+    let cause = failure.cause();
     tracing::event!(
         target: "access",
         parent: None,
@@ -124,6 +130,8 @@ pub(super) fn log_failed(fields: &LogFields<'_>, failure: &Failure) {
             dst.addr = %fields.destination,
             direction = fields.labels.reporter.direction(),
             protocol = fields.labels.other_protocol(),
+            reason_code = %cause.code,
+            reason_objects = cause.listed_objects(),
             error = error.as_str(),
         },
         "connection failed"
@@ -139,6 +147,7 @@ fn log_denied(fields: &LogFields<'_>, failure: &Failure) {
         return;
     }
     let error = error_text(failure, fields.labels.reporter);
+    let cause = failure.cause();
     let (from, to) = (&fields.labels.source, &fields.labels.destination);
     tracing::event!(
         target: "denied",
@@ -154,6 +163,8 @@ fn log_denied(fields: &LogFields<'_>, failure: &Failure) {
             dst.namespace = non_empty(&to.standard.namespace),
             direction = fields.labels.reporter.direction(),
             protocol = fields.labels.other_protocol(),
+            reason_code = %cause.code,
+            reason_objects = cause.listed_objects(),
             error = error.as_str(),
         },
         "connection denied"

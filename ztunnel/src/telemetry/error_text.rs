@@ -27,7 +27,7 @@ fn prefix(failure: &Failure, reporter: Reporter) -> Option<Cow<'static, str>> {
         _ if failure.flag() == ResponseFlag::CertRevoked => {
             "connection closed: peer certificate revoked by CRL"
         }
-        Failure::Denied(reason, _) => {
+        Failure::Denied(reason, ..) => {
             return Some(match &**reason {
                 DenyReason::Rule(rule) | DenyReason::UnparsableRule(rule) => {
                     format!("{REJECTION}: explicitly denied by: {}", rule.policy).into()

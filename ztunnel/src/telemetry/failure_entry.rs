@@ -4,6 +4,7 @@
 use std::net::SocketAddr;
 use std::time::{SystemTime, UNIX_EPOCH};
 
+use admin_api::cause::Cause;
 use admin_api::waypoint::FailureDetails;
 pub(super) use admin_api::ztunnel::Failure as FailureEntry;
 use hbone::wire::Authority;
@@ -33,9 +34,10 @@ pub(super) fn anonymous(
     }
 }
 
-pub(super) fn details(fields: &LogFields<'_>) -> FailureDetails {
+pub(super) fn details(fields: &LogFields<'_>, cause: Cause) -> FailureDetails {
     let labels = fields.labels;
     FailureDetails {
+        cause,
         caller: proxy_core::telemetry::caller_name(&labels.source.standard),
         service: labels
             .service

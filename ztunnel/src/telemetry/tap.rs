@@ -158,7 +158,7 @@ fn peers<'e>(fields: &LogFields<'e>) -> Peers<'e> {
 }
 
 fn denying_policy(failure: &Failure) -> Option<String> {
-    let Failure::Denied(reason, _) = failure else {
+    let Failure::Denied(reason, ..) = failure else {
         return None;
     };
     Some(match &**reason {

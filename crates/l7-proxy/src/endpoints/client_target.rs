@@ -163,7 +163,10 @@ fn has_waypoint(service: &Service) -> bool {
 }
 
 fn denial(service: &Service, reason: &str) -> Failure {
-    Failure::Denied(format!("service {}: {reason}", service.key()).into())
+    Failure::Denied(crate::failure::Denial::other(format_args!(
+        "service {}: {reason}",
+        service.key()
+    )))
 }
 
 #[cfg(test)]

@@ -25,6 +25,7 @@ use spiffe::SpiffeId;
 
 use crate::destination::Caller;
 use crate::endpoints::{ResolvedEndpoint, UpstreamTransport};
+use crate::failure::Denial;
 use crate::policy::{ConnectionAttrs, EffectivePolicies};
 use crate::state::XdsState;
 
@@ -60,9 +61,9 @@ impl CrossNamespaceBackend {
         xds: &XdsState,
         connection: &ConnectionAttrs,
         to: &route::Destination,
-    ) -> Result<Self, Arc<str>> {
+    ) -> Result<Self, Denial> {
         let client_namespace = connection.identity.as_ref().map(SpiffeId::namespace);
-        let deny = |reason: &str| denial(&to.namespace, &to.hostname, reason);
+        let deny = |reason: &str| at_backend(&to.namespace, &to.hostname, Denial::other(reason));
         let service = xds.mesh.service(&to.namespace, &to.hostname);
         let service = service.filter(|service| service.is_visible_to(client_namespace));
         let service = service
@@ -151,19 +152,19 @@ impl CrossNamespaceBackend {
     ///
     /// # Errors
     /// The reason for the denial.
-    pub(crate) fn check_connection(&self) -> Result<(), Arc<str>> {
+    pub(crate) fn check_connection(&self) -> Result<(), Denial> {
         if self.needs_http {
-            return Err(self.denial(
+            return Err(self.denial(Denial::other(
                 "its waypoint checks HTTP requests on this port, so it needs an HTTP route",
-            ));
+            )));
         }
         let decision = self.policies.authorize_tcp(&self.attrs);
-        decision.map(drop).map_err(|reason| self.denial(&reason))
+        decision.map(drop).map_err(|denial| self.denial(denial))
     }
 
-    /// Formats a denial message that names this backend.
-    pub(crate) fn denial(&self, reason: &str) -> Arc<str> {
-        denial(&self.service.namespace, &self.service.hostname, reason)
+    /// Adds this backend to the text of a denial.
+    pub(crate) fn denial(&self, denial: Denial) -> Denial {
+        at_backend(&self.service.namespace, &self.service.hostname, denial)
     }
 }
 
@@ -177,7 +178,7 @@ impl Caller {
         xds: &XdsState,
         service: &Service,
         endpoint: &ResolvedEndpoint,
-    ) -> Result<(), Arc<str>> {
+    ) -> Result<(), Denial> {
         let ip = endpoint.address.ip().to_canonical();
         // A declared endpoint may have the address of a pod, in which case the pod's policies apply.
         let owner = xds.mesh.kubernetes_owner(&endpoint.workload.network, ip);
@@ -193,15 +194,21 @@ impl Caller {
             .or_else(|| xds.mesh.workload(&endpoint.workload.uid));
         let workload = workload.unwrap_or(&endpoint.workload);
         let result = match endpoint.transport {
-            UpstreamTransport::Plain => check_address(xds, service, endpoint),
-            _ if workload.waypoint.is_some() && workload.namespace != service.namespace => Err(
-                format!("its endpoint {} is behind a waypoint", workload.uid),
-            ),
+            UpstreamTransport::Plain => {
+                check_address(xds, service, endpoint).map_err(Denial::other)
+            }
+            _ if workload.waypoint.is_some() && workload.namespace != service.namespace => {
+                Err(Denial::other(format_args!(
+                    "its endpoint {} is behind a waypoint",
+                    workload.uid
+                )))
+            }
             UpstreamTransport::Tunnel { .. } | UpstreamTransport::Linkerd(_) if pod.is_some() => {
                 self.check_policies(xds, service, workload, endpoint.address)
             }
             UpstreamTransport::Tunnel { .. } | UpstreamTransport::Linkerd(_) => {
                 check_address(xds, service, endpoint)
+                    .map_err(Denial::other)
                     .and_then(|()| self.check_policies(xds, service, workload, endpoint.address))
             }
             UpstreamTransport::Gateway(_) | UpstreamTransport::Waypoint(_) => {
@@ -209,7 +216,7 @@ impl Caller {
                 self.check_policies(xds, service, workload, SocketAddr::new(ip, endpoint.port))
             }
         };
-        result.map_err(|reason| denial(&service.namespace, &service.hostname, &reason))
+        result.map_err(|denial| at_backend(&service.namespace, &service.hostname, denial))
     }
 
     fn check_policies(
@@ -218,7 +225,7 @@ impl Caller {
         service: &Service,
         workload: &Workload,
         destination: SocketAddr,
-    ) -> Result<(), String> {
+    ) -> Result<(), Denial> {
         let connection = Connection {
             source_ip: self.ip,
             identity: self.identity.as_ref(),
@@ -233,7 +240,7 @@ impl Caller {
         }
         match mesh::authorize(&policies, &connection) {
             Decision::Allow { .. } => Ok(()),
-            Decision::Deny { reason } => Err(reason.to_string()),
+            Decision::Deny { reason } => Err(Denial::new(reason.cause(&policies), reason)),
         }
     }
 }
@@ -268,7 +275,7 @@ impl CrossNamespaceTcpRoute {
     ///
     /// # Errors
     /// The reason for the denial.
-    pub fn check(&self, xds: &XdsState, connection: &ConnectionAttrs) -> Result<(), Arc<str>> {
+    pub fn check(&self, xds: &XdsState, connection: &ConnectionAttrs) -> Result<(), Denial> {
         let backend = CrossNamespaceBackend::lookup(xds, connection, &self.to)?;
         backend.check_connection()?;
         let mut callers = backend.caller.iter();
@@ -276,6 +283,10 @@ impl CrossNamespaceTcpRoute {
     }
 }
 
-fn denial(namespace: &str, hostname: &str, reason: &str) -> Arc<str> {
-    format!("backend {namespace}/{hostname} of a route from another namespace: {reason}").into()
+fn at_backend(namespace: &str, hostname: &str, denial: Denial) -> Denial {
+    Denial {
+        text: format!("backend {namespace}/{hostname} of a route from another namespace: {denial}")
+            .into(),
+        ..denial
+    }
 }

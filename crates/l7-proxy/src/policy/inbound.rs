@@ -8,6 +8,7 @@
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+use admin_api::cause::{Cause, Code};
 use http::{Request, header};
 use l7_rules::rate_limit::BucketStore;
 use l7_rules::route::RouteRequest;
@@ -17,7 +18,7 @@ use proto::LINKERD_POLICY_PREFIX;
 use spiffe::SpiffeId;
 
 use crate::endpoints::ResolvedEndpoint;
-use crate::failure::Failure;
+use crate::failure::{Denial, Failure};
 use crate::local::LocalInfo;
 use crate::policy::ConnectionAttrs;
 use crate::policy::request_rules::EndpointRules;
@@ -128,7 +129,7 @@ pub(crate) fn filter(
         Some(Filtered::Redirect { status, location }) => {
             Err(Failure::Redirected { status, location })
         }
-        Some(Filtered::Refused(reason)) => Err(Failure::Denied(reason.into())),
+        Some(Filtered::Refused(reason)) => Err(Failure::Denied(Denial::other(reason))),
     }
 }
 
@@ -154,12 +155,12 @@ impl InboundCaller<'_> {
     }
 
     /// Authorizes an opaque connection again.
-    pub(crate) fn connection_denial(self, xds: &XdsState, to: &Endpoint) -> Option<Arc<str>> {
+    pub(crate) fn connection_denial(self, xds: &XdsState, to: &Endpoint) -> Option<Denial> {
         let failure = self.check::<()>(xds, to, None).err().or_else(|| {
             let rules = EndpointRules::find(xds, xds.mesh.workload(&to.workload)?, to.port)?;
             rules.check_connection(self).err()
         });
-        Some(failure?.to_string().into())
+        failure.map(|failure| Denial::new(failure.cause(), failure))
     }
 
     /// Authorizes a request, or an opaque connection if there is none. Returns the policy that allows it only because
@@ -193,13 +194,18 @@ impl InboundCaller<'_> {
             caller: None,
             destination: SocketAddr::new(ip.unwrap_or(Ipv4Addr::UNSPECIFIED.into()), to.port),
         };
-        let denied = |reason: String| Failure::Denied(reason.into());
         let mut audited = None;
         for key in workload
             .authorization_policies
             .iter()
             .filter(|key| is_linkerd(key))
         {
+            let denied = |reason: String| {
+                Failure::Denied(Denial::new(
+                    Cause::new(Code::Denied, mesh::policy_object(key)),
+                    reason,
+                ))
+            };
             let missing = || {
                 denied(
                     DenyReason::Missing {

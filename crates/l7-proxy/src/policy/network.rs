@@ -12,7 +12,7 @@ use proxy_core::network_policies::{check, count_denial, in_family_of, known_sour
 
 use super::inbound::InboundCaller;
 use crate::endpoints::{ResolvedEndpoint, UpstreamTransport};
-use crate::failure::Failure;
+use crate::failure::{Denial, Failure};
 use crate::local::LocalInfo;
 use crate::state::XdsState;
 
@@ -97,15 +97,15 @@ pub(crate) fn authorize(
 }
 
 /// Why an open connection is denied now, if it is.
-pub(crate) fn recheck(xds: &XdsState, local: &LocalInfo, call: &WaypointCall) -> Option<Arc<str>> {
+pub(crate) fn recheck(xds: &XdsState, local: &LocalInfo, call: &WaypointCall) -> Option<Denial> {
     call.flows().iter().cloned().find_map(|mut flow| {
         refresh(&xds.mesh, &local.network, &mut flow);
         denial(xds, &flow)
     })
 }
 
-fn denial(xds: &XdsState, flow: &Flow) -> Option<Arc<str>> {
+fn denial(xds: &XdsState, flow: &Flow) -> Option<Denial> {
     let denial = check(&xds.mesh, flow, &Direction::BOTH).err()?;
     count_denial(&denial);
-    Some(denial.to_string().into())
+    Some(Denial::new(mesh::network_policy_cause(&denial), denial))
 }

@@ -17,7 +17,7 @@ use mesh::{Connection, DenyReason, PolicySet, Workload};
 use serde_json::{Map, Value};
 
 use super::inbound::InboundCaller;
-use crate::failure::Failure;
+use crate::failure::{Denial, Failure};
 use crate::state::XdsState;
 
 /// What authenticating a request has shown, besides the client's mesh identity.
@@ -70,7 +70,13 @@ impl<'x> EndpointRules<'x> {
             destination: self.destination,
         };
         match self.policies.request_rule_for(&connection) {
-            Some(rule) => Err(denied(DenyReason::Rule(rule))),
+            Some(rule) => {
+                let reason = DenyReason::Rule(rule);
+                Err(Failure::Denied(Denial::new(
+                    reason.cause(&self.policies),
+                    reason,
+                )))
+            }
             None => Ok(()),
         }
     }
@@ -90,7 +96,7 @@ impl<'x> EndpointRules<'x> {
         match normalized {
             Ok(path) if path == request.path => {}
             Ok(path) => self.decide(caller, credentials, request, &path)?,
-            Err(error) if digest.is_some() => return Err(denied(error)),
+            Err(error) if digest.is_some() => return Err(Failure::Denied(Denial::other(error))),
             Err(_) => {}
         }
         self.decide(caller, credentials, request, request.path)?;
@@ -126,17 +132,19 @@ impl<'x> EndpointRules<'x> {
 
         for (policy, rules) in self.policies.request_rules() {
             let Some(Some(compiled)) = rules.whole.compiled(rbac::Policy::from_encoded) else {
-                return Err(denied(format_args!("policy {} is malformed", policy.key())));
+                return Err(Failure::Denied(Denial::other(format_args!(
+                    "policy {} is malformed",
+                    policy.key()
+                ))));
             };
             let verdict = rbac::decide([compiled].into_iter(), &access).verdict;
             if verdict.is_denied() {
-                return Err(denied(verdict));
+                return Err(Failure::Denied(Denial::new(
+                    super::verdict_cause(&verdict),
+                    verdict,
+                )));
             }
         }
         Ok(())
     }
-}
-
-fn denied(reason: impl ToString) -> Failure {
-    Failure::Denied(reason.to_string().into())
 }

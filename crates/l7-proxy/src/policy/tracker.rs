@@ -61,7 +61,7 @@ impl ConnectionTracker {
                 false => TrafficKind::Http,
             };
             match decide(&open.attrs, kind) {
-                ConnectionVerdict::Denied(reason) => Some((&open.stop, reason)),
+                ConnectionVerdict::Denied(denial) => Some((&open.stop, denial.text)),
                 ConnectionVerdict::Allowed | ConnectionVerdict::Missing(_) => None,
             }
         });
@@ -102,6 +102,7 @@ impl Drop for TrackedConnection {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::failure::Denial;
 
     #[test]
     fn closes_only_denied_connections_and_untracks_dropped_ones() {
@@ -122,8 +123,8 @@ mod tests {
         closed.mark_opaque();
         let count = tracker.reauthorize(|attrs, kind| match attrs.destination.port() {
             2 if kind == TrafficKind::Http => ConnectionVerdict::Allowed,
-            2 => ConnectionVerdict::Denied("no".into()),
-            _ => ConnectionVerdict::Missing("late".into()),
+            2 => ConnectionVerdict::Denied(Denial::other("no")),
+            _ => ConnectionVerdict::Missing(Denial::other("late")),
         });
         assert_eq!((count, tracker.count()), (1, 2));
         assert_eq!(closed.stop().reason().as_deref(), Some("no"));

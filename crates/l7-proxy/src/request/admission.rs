@@ -72,9 +72,7 @@ impl RequestContext<'_> {
             }
             return Ok(());
         }
-        Err(LocalReply::denied(
-            policies.denial_reason(&decision.verdict),
-        ))
+        Err(LocalReply::denied(&policies.denial(&decision.verdict)))
     }
 }
 

@@ -223,7 +223,7 @@ fn check_address(
     }
     policies
         .check_address(address)
-        .map_err(|denial| LocalReply::denied(denial.to_string()))
+        .map_err(|denial| LocalReply::denied(&crate::failure::Denial::other(denial)))
 }
 
 /// A body of unknown length is forwarded until it exceeds the limit. The backend then sees it break off.

@@ -2,8 +2,6 @@
 //! Requests on a cross-namespace route (see [`crate::policy::cross_namespace`]). The route's changes are applied first. The result is then
 //! normalized, authenticated and authorized for each backend and mirror, as if the client had sent it there.
 
-use std::sync::Arc;
-
 use http::header::{self, HeaderMap, HeaderName};
 use http::request::Parts;
 use http::{Request, Uri};
@@ -18,9 +16,11 @@ use super::target::UpstreamTarget;
 use super::uri::{NormalizedUri, normalize_uri};
 use super::{ClientRequest, RequestContext, now};
 use crate::destination::Caller;
+use crate::failure::Denial;
 use crate::failure::Failure;
 use crate::policy::EffectivePolicies;
 use crate::policy::cross_namespace::CrossNamespaceBackend;
+use crate::policy::verdict_cause;
 
 /// A request after a cross-namespace route's filters.
 pub(super) struct RewrittenRequest {
@@ -150,18 +150,18 @@ impl RequestContext<'_> {
         &self,
         rewritten: &RewrittenRequest,
         to: &Destination,
-    ) -> Result<AuthorizedMirror, Arc<str>> {
+    ) -> Result<AuthorizedMirror, Denial> {
         let backend = self.backend(to)?;
         let CrossNamespaceBackend {
             policies, attrs, ..
         } = &backend;
         if let Some(plugin) = policies.any_plugin(PluginKind::Http, to.port) {
             let reason = format!("its plugin {plugin} is not run for mirrored requests");
-            return Err(backend.denial(&reason));
+            return Err(backend.denial(Denial::other(reason)));
         }
         let mut head = rewritten.head_for(&backend, self);
         let jwt = policies.authenticate(&mut head, now().0.into());
-        let jwt = jwt.map_err(|reason| backend.denial(&reason.to_string()))?;
+        let jwt = jwt.map_err(|reason| backend.denial(Denial::other(reason)))?;
         let access = policies.http_context(attrs, rewritten.uri.request_attrs(&head, jwt.as_ref()));
         if let Some(custom) = policies
             .custom_matches(&access)
@@ -171,11 +171,11 @@ impl RequestContext<'_> {
                 "{} requires ext_authz, which is not called for mirrored requests",
                 custom.rule
             );
-            return Err(backend.denial(&reason));
+            return Err(backend.denial(Denial::other(reason)));
         }
         let verdict = policies.decide(&access).verdict;
         if verdict.is_denied() {
-            return Err(backend.denial(&verdict.to_string()));
+            return Err(backend.denial(Denial::new(verdict_cause(&verdict), verdict)));
         }
         rewritten.remove_jwt_headers(&mut head);
         Ok(AuthorizedMirror {
@@ -185,7 +185,7 @@ impl RequestContext<'_> {
         })
     }
 
-    fn backend(&self, to: &Destination) -> Result<CrossNamespaceBackend, Arc<str>> {
+    fn backend(&self, to: &Destination) -> Result<CrossNamespaceBackend, Denial> {
         self.downstream.check_ingress(to)?;
         let xds = self.downstream.proxy.state.read();
         CrossNamespaceBackend::lookup(&xds, self.downstream.tracked.attrs(), to)

@@ -92,7 +92,7 @@ impl UpgradeHandshake {
         };
         match CrossNamespaceBackend::lookup(xds, connection, to) {
             Ok(backend) => decide(&backend.policies, &backend.attrs),
-            Err(reason) => Some(reason),
+            Err(denial) => Some(denial.text),
         }
     }
 }
@@ -110,7 +110,7 @@ pub(super) async fn wait_for_denial(
     loop {
         let denial = |handshake: &UpgradeHandshake| handshake.denial(&state.read(), downstream);
         let network_denial =
-            || network::recheck(&state.read(), &downstream.proxy.local, flow.as_ref()?);
+            || Some(network::recheck(&state.read(), &downstream.proxy.local, flow.as_ref()?)?.text);
         if let Some(reason) = handshakes.iter().find_map(denial).or_else(network_denial) {
             return reason;
         }

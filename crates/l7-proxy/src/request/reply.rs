@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use admin_api::cause::Cause;
 use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderValue};
 use http::{HeaderName, Response, StatusCode};
@@ -16,7 +17,7 @@ use l7_rules::validate::path::PathError;
 
 use super::gateway_policy::describe_page;
 use crate::body::AnyBody;
-use crate::failure::{Failure, Flag, PluginFault, grpc_status_for};
+use crate::failure::{Denial, Failure, Flag, PluginFault, grpc_status_for};
 use crate::telemetry::request_record::RequestRecord;
 
 const OVERLOADED: HeaderName = HeaderName::from_static("x-envoy-overloaded");
@@ -32,6 +33,8 @@ pub(crate) struct LocalReply {
     flag: Flag,
     /// For the access log.
     reason: String,
+    /// Set if it says more than the flag.
+    cause: Option<Box<Cause>>,
     grpc_status: Option<u8>,
     /// Overrides the default body, which describes the flag.
     body: Option<Bytes>,
@@ -56,11 +59,27 @@ impl LocalReply {
             headers: Box::default(),
             flag,
             reason: reason.into(),
+            cause: None,
             grpc_status: None,
             body: None,
             kind: ReplyKind::Error,
             source: ErrorSource::Gateway,
         }
+    }
+
+    fn for_failure(failure: &Failure) -> Self {
+        Self::new(failure.status(), failure.flag(), failure.to_string()).with_cause(failure.cause())
+    }
+
+    pub(crate) fn with_cause(mut self, cause: Cause) -> Self {
+        self.cause = Some(Box::new(cause));
+        self
+    }
+
+    fn take_cause(&mut self) -> Cause {
+        self.cause
+            .take()
+            .map_or_else(|| self.flag.code().into(), |cause| *cause)
     }
 
     /// A reply that is not an error, such as a redirect or a CORS preflight.
@@ -131,10 +150,11 @@ impl LocalReply {
     }
 
     /// A denial by policy. Only the log names the policy; the body does not.
-    pub(crate) fn denied(reason: impl Into<String>) -> Self {
+    pub(crate) fn denied(denial: &Denial) -> Self {
         Self {
+            cause: Some(Box::new(Cause::clone(&denial.cause))),
             body: Some(Bytes::from_static(b"RBAC: access denied")),
-            ..Self::new(StatusCode::FORBIDDEN, Flag::Denied, reason)
+            ..Self::new(StatusCode::FORBIDDEN, Flag::Denied, &*denial.text)
         }
     }
 
@@ -159,7 +179,7 @@ impl LocalReply {
         Self {
             headers: Box::new(headers),
             body: Some(error.to_string().into()),
-            ..Self::new(failure.status(), failure.flag(), failure.to_string())
+            ..Self::for_failure(&failure)
         }
     }
 
@@ -169,7 +189,7 @@ impl LocalReply {
         status.write_headers(&mut headers);
         Self {
             headers: Box::new(headers),
-            ..Self::new(failure.status(), failure.flag(), failure.to_string())
+            ..Self::for_failure(failure)
         }
     }
 
@@ -214,26 +234,33 @@ impl LocalReply {
     }
 
     /// Adds it to an explanation. A redirect, or a direct response that is no error, is a call that works.
-    pub(super) fn describe(self, decision: &mut admin_api::explain::Decision) {
+    pub(super) fn describe(mut self, decision: &mut admin_api::explain::Decision) {
         let status = self.status.as_u16();
         decision.status = Some(status);
         if status >= 400 {
             decision.allowed = false;
+            decision.cause = self.take_cause();
             decision.reason = self.reason;
             return;
         }
-        decision.destination = Some(match self.headers.get(header::LOCATION) {
-            Some(location) => format!("{status} to {}", location.to_str().unwrap_or("?")),
+        let location = self.headers.get(header::LOCATION);
+        decision.location = location.map(|location| location.to_str().unwrap_or("?").to_owned());
+        decision.destination = Some(match &decision.location {
+            Some(location) => format!("{status} to {location}"),
             None => self.reason,
         });
     }
 
     /// Builds the response, and records its flag and reason.
-    pub(crate) fn into_response(self, record: &mut RequestRecord) -> Response<AnyBody> {
+    pub(crate) fn into_response(mut self, record: &mut RequestRecord) -> Response<AnyBody> {
+        let cause = self.take_cause();
         let (status, flag, reason, body) = (self.status, self.flag, self.reason, self.body);
         record.set_response_flag(flag, reason.clone());
         if flag.is_listed() || status == StatusCode::MISDIRECTED_REQUEST {
-            record.push_recent_failure(flag, &reason);
+            record.push_recent_failure(flag, &reason, cause.clone());
+        }
+        if flag != Flag::None {
+            record.set_cause(cause);
         }
         let mut response = Response::new(());
         *response.headers_mut() = *self.headers;
@@ -376,8 +403,8 @@ impl From<PathError> for LocalReply {
 
 impl From<Failure> for LocalReply {
     fn from(failure: Failure) -> Self {
-        if let Failure::Denied(reason) = &failure {
-            return Self::denied(reason.to_string());
+        if let Failure::Denied(denial) = &failure {
+            return Self::denied(denial);
         }
         if let Failure::Redirected { status, location } = failure {
             return Self::success(
@@ -387,7 +414,7 @@ impl From<Failure> for LocalReply {
             );
         }
 
-        let mut reply = Self::new(failure.status(), failure.flag(), failure.to_string());
+        let mut reply = Self::for_failure(&failure);
         // Envoy's bodies.
         reply.body = match failure {
             Failure::Plugin {

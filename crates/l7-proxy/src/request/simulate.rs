@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use admin_api::cause::ObjectRef;
 use admin_api::explain::{Payload, Protocol};
 use http::{HeaderMap, Request, StatusCode, header};
 use l7_rules::route::{Comparison, LocalAction, Port, RouteAction, RouteRequest, Table};
@@ -104,8 +105,16 @@ pub(super) fn route<'p>(simulation: &Simulation, decide: impl Fn(u64) -> Option<
         return;
     };
     simulation.trace().decision.route = Some(rule.name.to_string());
+    simulation.trace().decision.route_object = Some(route_object(&rule.name));
     if rule.limit.is_some() {
         simulation.note("the route has a rate limit, above which it responds 429");
+    }
+}
+
+pub(super) fn route_object(name: &l7_rules::route::RuleName) -> ObjectRef {
+    ObjectRef {
+        rule: name.index(),
+        ..ObjectRef::new(&name.kind, &format!("{}/{}", name.namespace, name.route))
     }
 }
 

@@ -43,7 +43,7 @@ pub(super) async fn relay<T: Transport>(
         UpstreamStream::Tls(_) | UpstreamStream::Linkerd(_) => {}
     }
     match upstream.scanner.feed(&[]) {
-        Some(FirstLine::Request) => Err(Failure::Denied(DENIAL.into())),
+        Some(FirstLine::Request) => Err(Failure::Denied(crate::failure::Denial::other(DENIAL))),
         Some(FirstLine::Other) | None => Err(failure),
     }
 }

@@ -71,7 +71,7 @@ impl TcpRecord {
     /// Writes the access logs of the closed connection.
     pub(super) fn report(&self, flag: Flag, failure: Option<&Failure>) {
         let error = failure.map(Failure::to_string);
-        let default_log = || self.log(flag, error.as_deref());
+        let default_log = || self.log(flag, failure);
         let Some(telemetry) = &self.telemetry else {
             return default_log();
         };
@@ -103,7 +103,9 @@ impl TcpRecord {
     }
 
     /// Writes the default access log line.
-    fn log(&self, flag: Flag, error: Option<&str>) {
+    fn log(&self, flag: Flag, failure: Option<&Failure>) {
+        let error = failure.map(Failure::to_string);
+        let cause = failure.map(Failure::cause);
         let (received, sent) = self.bytes();
         let labels = &self.key.labels;
         let destination = &labels.destination;
@@ -130,6 +132,8 @@ impl TcpRecord {
                 bytes_sent = sent,
                 duration = format!("{}ms", self.opened_at.elapsed().as_millis()),
                 response_flags = flag.as_str(),
+                reason_code = cause.as_ref().map(|cause| tracing::field::display(&cause.code)),
+                reason_objects = cause.as_ref().and_then(|cause| cause.listed_objects()),
                 policy = self.decision.policy.as_deref(),
                 dry_run = self.decision.dry_run.as_deref(),
                 audit = self.decision.audit.as_deref(),

@@ -14,6 +14,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
+use admin_api::cause::{Cause, Code};
 use bytes::Bytes;
 use hbone::wire::DisplayAddr;
 use http::{HeaderMap, HeaderName, StatusCode, header, request};
@@ -292,6 +293,8 @@ pub(crate) struct RequestRecord {
     user_agent: Option<Box<str>>,
     forwarded_for: Option<Box<str>>,
     route: Option<Arc<str>>,
+    /// Why the request has failed.
+    cause: Option<Box<Cause>>,
     decision: DecisionLog,
     upstream: Option<SocketAddr>,
     /// These count the request towards the endpoint's load, the circuit breaker and the retry budget until it finishes.
@@ -356,6 +359,7 @@ impl RequestRecord {
             user_agent: text(&header::USER_AGENT),
             forwarded_for: text(&FORWARDED_FOR),
             route: None,
+            cause: None,
             decision: DecisionLog::default(),
             upstream: None,
             endpoint_guard: None,
@@ -478,6 +482,10 @@ impl RequestRecord {
         self.flag_and_reason = Some((flag, reason.into()));
     }
 
+    pub(crate) fn set_cause(&mut self, cause: Cause) {
+        self.cause = Some(Box::new(cause));
+    }
+
     /// Counts one frame of the response body.
     pub(crate) fn record_frame(&mut self, frame: &Frame<Bytes>) {
         if let Some(data) = frame.data_ref() {
@@ -506,6 +514,9 @@ impl RequestRecord {
             (None, Err(failure)) => (failure.flag(), Some(failure.to_string())),
             (None, Ok(())) => (Flag::None, None),
         };
+        if let (None, Err(failure)) = (&self.cause, &result) {
+            self.set_cause(failure.cause());
+        }
         let received = self.received.bytes();
         let duration = self.started_at.elapsed();
 
@@ -519,10 +530,10 @@ impl RequestRecord {
                 record((self.key.code >= 400).then_some(BackendFailure::Status(self.key.code)))
             }
             // The next proxy explains its own refusals.
-            _ if error
-                .as_deref()
-                .and_then(admin_api::explain::refusal_status)
-                .is_some() => {}
+            _ if self
+                .cause
+                .as_ref()
+                .is_some_and(|cause| cause.code == Code::TunnelRefused) => {}
             Flag::UpstreamConnectionFailure
             | Flag::UpstreamConnectionTermination
             | Flag::UpstreamTimeout => record(Some(BackendFailure::NoResponse)),
@@ -582,6 +593,8 @@ impl RequestRecord {
                 response_flags = flag.as_str(),
                 grpc_status = self.key.grpc_status,
                 route_name = self.route.as_deref(),
+                reason_code = self.cause.as_ref().map(|cause| tracing::field::display(&cause.code)),
+                reason_objects = self.cause.as_deref().and_then(Cause::listed_objects),
                 policy = self.decision.policy.as_deref(),
                 dry_run = self.decision.dry_run.as_deref(),
                 audit = self.decision.audit.as_deref(),

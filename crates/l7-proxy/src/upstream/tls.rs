@@ -26,7 +26,7 @@ use tokio_rustls::client::TlsStream;
 
 pub(crate) use self::configs::TlsConfigCache;
 pub use self::configs::system_roots;
-use crate::failure::Failure;
+use crate::failure::{Failure, TlsFault};
 
 /// The proxy that originates TLS.
 pub(crate) struct TlsClient<'a> {
@@ -59,9 +59,10 @@ impl TlsConfigCache {
         if let Some(certificate) = client.certificate {
             Arc::make_mut(&mut config).client_auth_cert_resolver = certificate;
         }
-        let failed = |reason: String| Failure::Tls {
+        let failed = |fault, reason: String| Failure::Tls {
             to,
             server: settings.server.to_str().into(),
+            fault,
             reason: reason.into(),
         };
         let protocol = version.map(|version| match version {
@@ -75,10 +76,13 @@ impl TlsConfigCache {
         let local = config.client_auth_cert_resolver.resolve(&[], &[]);
         let connector = TlsConnector::from(config);
         let tls_stream = connector.connect(settings.server.clone(), stream).await;
-        let tls_stream = tls_stream.map_err(|error| failed(error.to_string()))?;
+        let tls_stream = tls_stream.map_err(|error| failed(fault_of(&error), error.to_string()))?;
         let negotiated = tls_stream.get_ref().1.alpn_protocol();
         if version == Some(HttpVersion::Http2) && negotiated != protocol {
-            return Err(failed("the server did not negotiate HTTP/2".to_owned()));
+            return Err(failed(
+                TlsFault::Other,
+                "the server did not negotiate HTTP/2".to_owned(),
+            ));
         }
 
         let connection = tls_stream.get_ref().1;
@@ -89,5 +93,18 @@ impl TlsConfigCache {
             peer: leaf.map(|der| Certificate { der: der.to_vec() }),
         };
         Ok((tls_stream, session))
+    }
+}
+
+fn fault_of(error: &std::io::Error) -> TlsFault {
+    use rustls::CertificateError::{NotValidForName, NotValidForNameContext};
+
+    match error.get_ref().and_then(|error| error.downcast_ref()) {
+        Some(rustls::Error::InvalidCertificate(
+            NotValidForName | NotValidForNameContext { .. },
+        )) => TlsFault::NameMismatch,
+        Some(rustls::Error::InvalidCertificate(_)) => TlsFault::Untrusted,
+        Some(rustls::Error::InvalidMessage(_)) => TlsFault::NotTls,
+        _ => TlsFault::Other,
     }
 }

@@ -63,6 +63,9 @@ fn convert(wire: wire::Workload, uid: &Arc<str>) -> Result<Workload, FieldError>
             network_policy: wire
                 .network_policy
                 .map(|pod| super::network_policies::pod(&wire.namespace, *pod)),
+            peer_authentication: Some(wire.peer_authentication)
+                .filter(|name| !name.is_empty())
+                .map(Into::into),
             udp_tunnel: wire.udp_tunnel,
             draining: wire.draining,
             udp_services: wire

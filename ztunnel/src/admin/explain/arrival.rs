@@ -57,7 +57,7 @@ pub(crate) fn arrive(
     };
     let destination = match route_inbound(ctx, parsed, workload, protocol) {
         Ok(destination) => destination,
-        Err(error) => return (Decision::refusing(error), None),
+        Err(error) => return (Decision::refusing(error.code(), error), None),
     };
 
     let peer = call.client().ip();
@@ -199,7 +199,7 @@ fn authorize(
         destination: application.address,
     };
     (
-        evaluate(&policies, &connection),
+        evaluate(&application.workload, &policies, &connection),
         mesh::explain(&policies, &connection),
     )
 }

@@ -8,6 +8,7 @@ mod udp;
 use std::net::{IpAddr, Ipv4Addr, SocketAddr};
 use std::sync::Arc;
 
+use admin_api::cause::Code;
 use admin_api::ztunnel::{Explanation, Hop, HopTarget, PolicyVerdict, Transport};
 use mesh::balance::{self, PortRule};
 use mesh::service::Mode;
@@ -18,7 +19,7 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use spiffe::SpiffeId;
 
-use super::{ExplainContext, evaluate, no_policy, summarize};
+use super::{ExplainContext, Refusal, evaluate, no_policy, summarize};
 use crate::route::{self, Route, RouteInput};
 
 pub(super) const NO_POLICIES_OUTSIDE: &str =
@@ -59,7 +60,10 @@ pub(super) fn trace(
         destination: destination.to_string(),
         protocol: (protocol == Protocol::Udp).then(|| "udp".to_owned()),
         allowed: route_error.is_none() && denied.is_none(),
-        reason: route_error.or(deciding).unwrap_or_default(),
+        reason: route_error
+            .map(|refusal| refusal.reason)
+            .or(deciding)
+            .unwrap_or_default(),
         hops,
         notes: Vec::new(),
         departure: Some(departure::report(tracer, addressed)),
@@ -78,7 +82,7 @@ struct PathTracer<'a> {
 
 impl PathTracer<'_> {
     /// Appends the hops. On an error, `hops` has those that the connection passes first.
-    fn trace(&self, addressed: Option<&Arc<Service>>, hops: &mut Vec<Hop>) -> Result<(), String> {
+    fn trace(&self, addressed: Option<&Arc<Service>>, hops: &mut Vec<Hop>) -> Result<(), Refusal> {
         if self.protocol == Protocol::Udp {
             hops.push(self.udp_hop()?);
         } else if is_in_mesh(self.source) {
@@ -102,12 +106,16 @@ impl PathTracer<'_> {
     }
 
     /// Picks an endpoint for `client`.
-    fn pick(&self, service: &Arc<Service>, client: &Workload) -> Result<Upstream, String> {
+    fn pick(&self, service: &Arc<Service>, client: &Workload) -> Result<Upstream, Refusal> {
         let (store, context) = (self.ctx.store, self.pick_context());
         let (port, rule) = (self.destination.port(), PortRule::Defined);
         let mut rng = StdRng::seed_from_u64(self.seed);
-        balance::pick(store, service, client, port, rule, context, &mut rng)
-            .map_err(|reason| format!("service {}: {reason}", service.key()))
+        balance::pick(store, service, client, port, rule, context, &mut rng).map_err(|reason| {
+            Refusal::new(
+                reason.code(),
+                format_args!("service {}: {reason}", service.key()),
+            )
+        })
     }
 
     /// Whether the service is a ServiceEntry whose connections go to the address that the client dialled.
@@ -128,13 +136,18 @@ impl PathTracer<'_> {
     }
 
     /// The path of an uncaptured client: it bypasses waypoints, and the cluster picks any endpoint of a service.
-    fn uncaptured_hop(&self, addressed: Option<&Arc<Service>>) -> Result<Hop, String> {
+    fn uncaptured_hop(&self, addressed: Option<&Arc<Service>>) -> Result<Hop, Refusal> {
         let store = self.ctx.store;
         let (workload, to) = match addressed.filter(|service| !self.is_passthrough(service)) {
             Some(service) => {
                 let picked = self.pick(service, self.source)?;
                 let ip = picked.workload.addresses.first().copied();
-                let ip = ip.ok_or_else(|| format!("{} has no address", picked.workload.uid))?;
+                let ip = ip.ok_or_else(|| {
+                    Refusal::new(
+                        Code::NoUsableEndpoint,
+                        format!("{} has no address", picked.workload.uid),
+                    )
+                })?;
                 (Some(picked.workload), SocketAddr::new(ip, picked.port))
             }
             None => {
@@ -160,7 +173,11 @@ impl PathTracer<'_> {
             server: Some(summarize(self.ctx, workload)),
             to: HopTarget::Endpoint,
             verdict: match workload.protocol_for(to.port()) == TunnelProtocol::Hbone {
-                true => evaluate(&self.ctx.store.policies_for(workload), &connection),
+                true => evaluate(
+                    workload,
+                    &self.ctx.store.policies_for(workload),
+                    &connection,
+                ),
                 false => no_policy(NO_POLICIES_OUTSIDE),
             },
             ..external_hop(to)
@@ -199,7 +216,7 @@ impl PathTracer<'_> {
         route::route(self.ctx.store, connection, &mut rng)
     }
 
-    fn follow(&self, route: Route, hops: &mut Vec<Hop>) -> Result<(), String> {
+    fn follow(&self, route: Route, hops: &mut Vec<Hop>) -> Result<(), Refusal> {
         if matches!(route, Route::Waypoint { .. } | Route::Gateway { .. }) {
             self.check_egress(&route)?;
         }
@@ -236,7 +253,7 @@ impl PathTracer<'_> {
                     authority: authority.to_string(),
                     expected: &expected,
                 };
-                let verdict = evaluate(&policies, &connection);
+                let verdict = evaluate(&workload, &policies, &connection);
                 let hop = hop.explain(self.ctx, HopTarget::Endpoint, verdict);
                 hops.push(self.with_network_policies(hop, connection.destination));
             }
@@ -256,7 +273,7 @@ impl PathTracer<'_> {
                     authority: authority.to_string(),
                     expected: &expected,
                 };
-                let verdict = evaluate(&policies, &connection);
+                let verdict = evaluate(&waypoint, &policies, &connection);
                 let allowed = verdict.allowed;
                 hops.push(hop.explain(self.ctx, HopTarget::Waypoint, verdict));
                 if allowed {
@@ -288,7 +305,7 @@ impl PathTracer<'_> {
                 }
                 traced?;
             }
-            Route::Rejected { reason, .. } => return Err(reason.to_string()),
+            Route::Rejected { reason, .. } => return Err(Refusal::new(reason.code(), reason)),
         }
         Ok(())
     }
@@ -298,13 +315,16 @@ impl PathTracer<'_> {
         &self,
         waypoint: &Arc<Workload>,
         service: Option<&Arc<Service>>,
-    ) -> Result<Hop, String> {
+    ) -> Result<Hop, Refusal> {
         let store = self.ctx.store;
         let (workload, port) = match service {
             Some(service) if self.is_passthrough(service) => {
                 let port = self.destination.port();
                 let Some(target) = service.ports.target(port) else {
-                    return Err(format!("service {} has no port {port}", service.key()));
+                    return Err(Refusal::new(
+                        Code::UnknownPort,
+                        format_args!("service {} has no port {port}", service.key()),
+                    ));
                 };
                 let port = if target == 0 { port } else { target };
                 let to = SocketAddr::new(self.destination.ip(), port);
@@ -317,16 +337,30 @@ impl PathTracer<'_> {
             None => {
                 let ip = self.destination.ip();
                 let found = store.workload_by_ip(self.ctx.network, ip);
-                let found = found.ok_or_else(|| format!("no workload has address {ip}"))?;
+                let found = found.ok_or_else(|| {
+                    Refusal::new(
+                        Code::NoUsableEndpoint,
+                        format!("no workload has address {ip}"),
+                    )
+                })?;
                 (found.clone(), self.destination.port())
             }
         };
         let waypoint_ip = waypoint.addresses.first().copied();
-        let waypoint_ip =
-            waypoint_ip.ok_or_else(|| format!("waypoint {} has no address", waypoint.uid))?;
+        let waypoint_ip = waypoint_ip.ok_or_else(|| {
+            Refusal::new(
+                Code::NoUsableEndpoint,
+                format!("waypoint {} has no address", waypoint.uid),
+            )
+        })?;
         let ip = address_towards(&workload, waypoint_ip);
         let ip = ip.or((!workload.hostname.is_empty()).then_some(UNRESOLVED_IP));
-        let ip = ip.ok_or_else(|| format!("{} has no address", workload.uid))?;
+        let ip = ip.ok_or_else(|| {
+            Refusal::new(
+                Code::NoUsableEndpoint,
+                format!("{} has no address", workload.uid),
+            )
+        })?;
         let to = SocketAddr::new(ip, port);
         if workload.protocol_for(port) == TunnelProtocol::None {
             let mut hop = self.direct_hop(&waypoint.identity, &workload, to);
@@ -349,7 +383,7 @@ impl PathTracer<'_> {
             // The waypoint's own explanation covers them.
             policies = policies.without_request_rules();
         }
-        let verdict = evaluate(&policies, &connection);
+        let verdict = evaluate(&workload, &policies, &connection);
         let expected = balance::server_identities(&workload, service.map(|service| &**service));
         let tunnel = SocketAddr::new(ip, capture::contract::INBOUND_HBONE_PORT);
         let hop = TunnelHop {

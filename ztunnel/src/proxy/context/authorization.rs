@@ -3,6 +3,7 @@
 
 use std::sync::Arc;
 
+use admin_api::cause::Code;
 use admin_api::dry_run::ChangedConnections;
 use mesh::{Decision, DenyReason, PolicySet, Workload};
 use proxy_core::dry_run::current_minute;
@@ -56,9 +57,24 @@ impl PodContext {
             self.record_recent(attrs);
             return match decision {
                 Decision::Allow { .. } => Ok(text),
-                Decision::Deny { reason } => Err(Failure::Denied(Box::new(reason), text)),
+                Decision::Deny { reason } => Err(self.denial(reason, text)),
             };
         }
+    }
+
+    /// Looks the policies up again, so that an allowed connection does not pay for the cause.
+    #[cold]
+    fn denial(&self, reason: DenyReason, text: Arc<str>) -> Failure {
+        let cause = self
+            .workload()
+            .map_or(Code::PolicyMissing.into(), |workload| {
+                let policies = self.shared.mesh.read().policies_for(&workload);
+                Decision::Deny {
+                    reason: reason.clone(),
+                }
+                .cause(&policies, &workload)
+            });
+        Failure::Denied(Box::new(reason), text, Box::new(cause))
     }
 
     /// Plaintext to a pod that has left the mesh is exempt from policy: it was captured only by rules that are about to

@@ -297,6 +297,7 @@ mod tests {
                     policy: "a/b".into(),
                 }),
                 "no".into(),
+                Box::default(),
             ),
             Failure::PolicyChanged("no".into()),
             Failure::Loop(ADDR),

@@ -8,6 +8,7 @@
 use std::sync::Arc;
 use std::time::{Duration, Instant, SystemTime};
 
+use admin_api::cause::{Cause, Code, ObjectRef};
 use http::request::Parts;
 use http::{HeaderMap, StatusCode};
 use http_body_util::{BodyExt as _, Limited};
@@ -27,6 +28,7 @@ use super::{Filter, FilterRequest, FilterState};
 use crate::body;
 use crate::body::RequestBody;
 use crate::downstream::DownstreamConnection;
+use crate::failure::Denial;
 use crate::failure::{Failure, Flag};
 use crate::policy::EffectivePolicies;
 use crate::request::attempt::{Forwarder, Origin};
@@ -90,14 +92,16 @@ impl CheckOutcome {
         }
     }
 
-    fn into_reply(self, message: String) -> LocalReply {
-        match self {
+    /// `object` has asked for the check.
+    fn into_reply(self, message: String, object: Option<ObjectRef>) -> LocalReply {
+        let reply = match self {
             Self::Denied(denied) => LocalReply::ext_authz_denied(denied, message),
             Self::FailedClosed(status, _) => {
                 LocalReply::new(status, Flag::ExternalAuthorization, message)
             }
-            _ => LocalReply::denied(message),
-        }
+            _ => LocalReply::denied(&Denial::other(message)),
+        };
+        reply.with_cause(Cause::new(Code::ExternalAuthorization, object))
     }
 }
 
@@ -215,7 +219,7 @@ impl RequestContext<'_> {
             }
             let message = format!("denied by {rule}: authorizer {name:?}: {reason}");
             self.record_ext_authz_denial(policies, rule, &message);
-            return Err(outcome.into_reply(message));
+            return Err(outcome.into_reply(message, crate::policy::rule_object(rule)));
         }
         Ok(())
     }
@@ -263,7 +267,10 @@ impl RequestContext<'_> {
                 filter.name,
                 outcome.reason()
             );
-            return Err(outcome.into_reply(message));
+            return Err(outcome.into_reply(
+                message,
+                Some(super::super::simulate::route_object(&rule.name)),
+            ));
         }
         Ok(())
     }

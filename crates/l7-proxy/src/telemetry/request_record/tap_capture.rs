@@ -13,6 +13,7 @@ use super::RequestRecord;
 use crate::endpoints::{ResolvedEndpoint, UpstreamTransport};
 use crate::failure::Flag;
 use crate::labels::ConnectionSecurity;
+use crate::telemetry::failure_entry::Outcome;
 use crate::telemetry::tap::credentials::{Credentials, without_user};
 use crate::telemetry::tap::{TapEvent, TapHeaders, publish};
 
@@ -59,14 +60,25 @@ impl RequestRecord {
 
     /// Like a tap, the list of recent failures shows no credentials.
     #[cold]
-    pub(crate) fn push_recent_failure(&self, flag: Flag, reason: &str) {
+    pub(crate) fn push_recent_failure(
+        &self,
+        flag: Flag,
+        reason: &str,
+        cause: admin_api::cause::Cause,
+    ) {
         const MAX_CHARS: usize = 256;
 
         let shortened = |text: &str| Some(text.chars().take(MAX_CHARS).collect());
         let path = self.path.split('?').next().unwrap_or_default();
-        let mut entry =
-            self.recorder
-                .failure_entry(&self.conn, &self.key.labels, flag, reason.to_owned());
+        let mut entry = self.recorder.failure_entry(
+            &self.conn,
+            &self.key.labels,
+            Outcome {
+                flag,
+                cause,
+                reason: reason.to_owned(),
+            },
+        );
         entry.details.protocol = Some(self.conn.scheme.to_owned());
         entry.details.method = shortened(self.method.as_str());
         entry.details.host = shortened(without_user(&self.authority));

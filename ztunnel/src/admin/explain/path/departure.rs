@@ -41,7 +41,7 @@ fn depart(
     let mut hops = Vec::new();
     let error = tracer.trace(addressed, &mut hops).err();
     let Some(hop) = hops.into_iter().next() else {
-        return (Decision::refusing(error.unwrap_or_default()), None);
+        return (error.unwrap_or_default().into(), None);
     };
 
     let mut call = Call {
@@ -58,7 +58,7 @@ fn depart(
             Route::Unresolved(unresolved) => unresolved.route().clone(),
             route => match tracer.check_egress(&route) {
                 Ok(()) => route,
-                Err(denial) => return (Decision::refusing(denial), server),
+                Err(denial) => return (denial.into(), server),
             },
         };
         match route {

@@ -8,7 +8,7 @@ use mesh::Workload;
 use network_policy::{Direction, Flow, LastHop, Verdict, WaypointCall};
 
 use super::PathTracer;
-use crate::admin::explain::apply_network_policies;
+use crate::admin::explain::{Refusal, apply_network_policies};
 use crate::route::Route;
 use crate::route::egress::Egress;
 
@@ -65,14 +65,16 @@ impl PathTracer<'_> {
     }
 
     /// What the source's ztunnel decides before it connects to a waypoint or a gateway.
-    pub(super) fn check_egress(&self, route: &Route) -> Result<(), String> {
+    pub(super) fn check_egress(&self, route: &Route) -> Result<(), Refusal> {
         let store = self.ctx.store;
         match self
             .egress()
             .flow(route)
             .map(|flow| store.network_policies().evaluate(&flow, Direction::Egress))
         {
-            Some(Verdict::Denied(denial)) => Err(denial.to_string()),
+            Some(Verdict::Denied(denial)) => {
+                Err(Refusal::new(mesh::network_policy_cause(&denial), denial))
+            }
             _ => Ok(()),
         }
     }

@@ -8,11 +8,11 @@ use capture::contract::INBOUND_HBONE_PORT;
 use mesh::balance::server_identities;
 
 use super::{PathTracer, TunnelHop, external_hop};
-use crate::admin::explain::{evaluate, no_policy, summarize};
+use crate::admin::explain::{Refusal, evaluate, no_policy, summarize};
 use crate::route::udp::UdpInput;
 
 impl PathTracer<'_> {
-    pub(super) fn udp_hop(&self) -> Result<Hop, String> {
+    pub(super) fn udp_hop(&self) -> Result<Hop, Refusal> {
         let store = self.ctx.store;
         let input = UdpInput {
             source: self.source,
@@ -21,7 +21,9 @@ impl PathTracer<'_> {
             endpoint: None,
             was_tunnelled: &|_| false,
         };
-        let route = input.route(store).map_err(|error| error.to_string())?;
+        let route = input
+            .route(store)
+            .map_err(|error| Refusal::new(error.code(), error))?;
 
         if let Some((to, server)) = route
             .endpoint
@@ -35,7 +37,7 @@ impl PathTracer<'_> {
                 authority: to.to_string(),
                 expected: &server_identities(server, route.service.as_deref()),
             };
-            let verdict = evaluate(&store.policies_for(server), &self.authenticated(to));
+            let verdict = evaluate(server, &store.policies_for(server), &self.authenticated(to));
             return Ok(
                 self.with_network_policies(hop.explain(self.ctx, HopTarget::Endpoint, verdict), to)
             );
