@@ -22,6 +22,8 @@ pub struct Consent {
     pub istio_gateways: IstioGatewayScope,
     /// The bytes of proxy configuration that the objects of one namespace may expand to.
     pub namespace_budget: usize,
+    /// The same for all namespaces together.
+    pub total_budget: usize,
 }
 
 impl Default for Consent {
@@ -33,6 +35,7 @@ impl Default for Consent {
             acme_solvers: BTreeSet::new(),
             istio_gateways: IstioGatewayScope::default(),
             namespace_budget: 32 << 20,
+            total_budget: 1 << 30,
         }
     }
 }

@@ -7,9 +7,12 @@
 //!
 //! Whether an item is charged, and its size, may depend only on the admission of items before it. Otherwise it can
 //! displace the item that it depends on, shrink, and make room for that item again, without end.
+//!
+//! [`total`] limits the sum of all accounts.
 
 mod ledger;
 mod part;
+mod total;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -18,10 +21,12 @@ use kinds::{Kind, ObjectKey};
 
 pub(crate) use self::ledger::Ledger;
 pub(crate) use self::part::{Part, PartKind};
+use self::total::Demands;
 use super::derived::Derived;
 use super::engine::{Derivation, Links, Tracker, Work};
 use super::state::State;
 use super::statuses::Origin;
+use crate::consent::Consent;
 use crate::object::Problem;
 use crate::status::{OVER_BUDGET, Verdict, condition, summarize};
 
@@ -180,6 +185,10 @@ impl Item {
         item
     }
 
+    pub(crate) fn object(&self) -> &ObjectKey {
+        &self.object
+    }
+
     pub(crate) fn kind(&self) -> Kind {
         self.object.kind
     }
@@ -251,7 +260,7 @@ impl Charges {
     /// For a new or changed item the answer is a guess, which saves a second run while the account has room. After a
     /// wrong guess the derivation runs again, before any proxy sees its result.
     pub(crate) fn admit(&mut self, state: &State, item: Item, bytes: usize) -> bool {
-        let budget = state.settings.consent().namespace_budget;
+        let budget = state.budgets.current(state.settings.consent());
         let bytes = bytes.div_ceil(UNIT_BYTES).saturating_mul(UNIT_BYTES);
         state.budgets.tracker.read(&item);
 
@@ -282,7 +291,13 @@ pub(crate) struct Budgets {
     refused: Links<ObjectKey, Arc<Item>>,
     /// Connects the decision on an item with the derivation that charges it.
     tracker: Tracker,
+    demands: Demands,
+    /// The budget of each account, while their sum requires a lower one than configured.
+    lowered: Option<usize>,
 }
+
+/// What a derivation reads that mentions the budget.
+const LOWERED: &str = "lowered";
 
 impl Budgets {
     /// The refused items of an object.
@@ -290,14 +305,23 @@ impl Budgets {
         self.refused.get(object).map(|item| &**item)
     }
 
+    fn current(&self, consent: &Consent) -> usize {
+        self.lowered.unwrap_or(consent.namespace_budget)
+    }
+
     /// Replaces the items that a derivation has charged, which are sorted, with those of its latest run.
     pub(crate) fn replace(
         &mut self,
         charged: &mut Box<[Arc<Item>]>,
         mut charges: Charges,
-        budget: usize,
+        consent: &Consent,
         work: &mut Work,
     ) {
+        if charged.is_empty() && charges.list.is_empty() {
+            return;
+        }
+
+        let budget = self.current(consent);
         charges.list.sort_unstable_by(|a, b| a.item.cmp(&b.item));
         for item in charged.iter() {
             let position = charges
@@ -320,6 +344,30 @@ impl Budgets {
             items.push(item);
         }
         *charged = items.into();
+        self.fit_into_total(consent, work);
+    }
+
+    fn fit_into_total(&mut self, consent: &Consent, work: &mut Work) {
+        let before = self.current(consent);
+        let budget = self
+            .demands
+            .budget(consent.namespace_budget, consent.total_budget);
+        if budget == before {
+            return;
+        }
+
+        self.lowered = (budget < consent.namespace_budget).then_some(budget);
+        self.tracker.write(LOWERED, work);
+        for ledger in self
+            .ledgers
+            .values_mut()
+            .filter(|ledger| ledger.demand() > budget.min(before))
+        {
+            for item in ledger.set_budget(budget) {
+                self.tracker.write(&*item, work);
+                report(&mut self.refused, ledger, &item, work);
+            }
+        }
     }
 
     /// Sets or removes the bytes of an item, and returns whether it is admitted.
@@ -338,18 +386,15 @@ impl Budgets {
         }
 
         let ledger = self.ledgers.entry(item.account.clone()).or_default();
+        let demand = ledger.demand();
         let moved = ledger.set(item, bytes, budget);
+        self.demands.replace(demand, ledger.demand());
         for other in moved.iter().filter(|other| *other != item) {
             self.tracker.write(&**other, work);
         }
 
         for changed in moved.iter().chain([item]) {
-            let is_refused = ledger.is_refused(changed);
-            let object = is_refused.then(|| changed.object.clone());
-            self.refused.set(changed, object, work);
-            if is_refused {
-                work.ensure(BudgetStatus(changed.object.clone()));
-            }
+            report(&mut self.refused, ledger, changed, work);
         }
 
         let is_admitted = bytes.is_some() && !ledger.is_refused(item);
@@ -360,8 +405,30 @@ impl Budgets {
     }
 }
 
+/// Lists the item under its object if the ledger refuses it, and else removes it there.
+fn report(
+    refused: &mut Links<ObjectKey, Arc<Item>>,
+    ledger: &Ledger<Arc<Item>>,
+    item: &Arc<Item>,
+    work: &mut Work,
+) {
+    let object = ledger.is_refused(item).then(|| item.object.clone());
+    refused.set(item, object.clone(), work);
+    if let Some(object) = object {
+        work.ensure(BudgetStatus(object));
+    }
+}
+
 /// Why something of this namespace is refused.
 pub(crate) fn exceeded(state: &State, namespace: &str) -> String {
+    state.budgets.tracker.read(LOWERED);
+    if let Some(budget) = state.budgets.lowered {
+        return format!(
+            "all namespaces together have too much proxy configuration (TOTAL_BUDGET_MIB), and the objects of namespace {namespace} expand to more than its share of {} KiB",
+            budget >> 10
+        );
+    }
+
     let mebibytes = state.settings.consent().namespace_budget >> 20;
     format!(
         "the objects of namespace {namespace} expand to more than its budget of {mebibytes} MiB of proxy configuration (NAMESPACE_BUDGET_MIB)"

@@ -9,6 +9,7 @@
 //!
 //! All state that a [`Derivation`] reads is in the collections of this module, which record each read. The engine runs
 //! derivations until none is affected by a write. The result is the same in any order, and equals a full rebuild.
+//! Only a bug makes derivations affect each other without end. The engine then keeps their last results, and reports them.
 
 mod addresses;
 mod labels;
@@ -44,6 +45,9 @@ pub(crate) use self::links::Links;
 pub(crate) use self::scopes::{ScopeIndex, ScopeKey};
 pub(crate) use self::table::{Table, Value};
 pub(crate) use self::tracking::Tracker;
+
+/// How often one derivation may run for one batch.
+const MAX_RUNS: u32 = 1000;
 
 /// A pure function of the state for one subject, such as the Workload of one pod. The value names the subject.
 pub(crate) trait Derivation: Debug + Eq + Hash + Send + Sync + 'static {
@@ -104,6 +108,8 @@ pub(crate) struct Engine {
     readers: Readers,
     early: VecDeque<NodeId>,
     normal: VecDeque<NodeId>,
+    /// The derivations that reached [`MAX_RUNS`] when they last ran.
+    unsettled: BTreeSet<NodeId>,
     #[cfg(test)]
     runs: usize,
 }
@@ -133,35 +139,61 @@ impl Engine {
         statuses: &mut Statuses,
     ) -> Vec<ResourceChange> {
         // A derivation may run more than once, and only its last result may reach a proxy.
-        let mut latest = BTreeMap::new();
+        let mut latest = BTreeMap::<NodeId, (u32, Vec<Resource>)>::new();
         while let Some(id) = self.next(work) {
             let node = &mut self.nodes[id as usize];
+            node.is_queued = false;
+            let (runs, resources) = latest.entry(id).or_default();
+            if *runs == MAX_RUNS {
+                self.unsettled.insert(id);
+                continue;
+            }
+            self.unsettled.remove(&id);
+
             let outcome = node.key.0.run(state, work, statuses);
             #[cfg(test)]
             {
                 self.runs += 1;
             }
-            node.is_queued = false;
             node.has_subject = outcome.has_subject;
+            *runs += 1;
+            *resources = outcome.resources;
 
-            let budget = state.settings.consent().namespace_budget;
-            state
-                .budgets
-                .replace(&mut node.charged, outcome.charges, budget, work);
+            state.budgets.replace(
+                &mut node.charged,
+                outcome.charges,
+                state.settings.consent(),
+                work,
+            );
             self.replace_reads(id, outcome.reads);
-            latest.insert(id, outcome.resources);
         }
 
         let mut changes = ChangeCollector::default();
-        for (id, resources) in latest {
+        for (id, (_, resources)) in latest {
             let node = &mut self.nodes[id as usize];
             changes.replace(&mut node.published, resources);
             if !node.has_subject {
+                self.unsettled.remove(&id);
                 self.replace_reads(id, Box::default());
                 self.ids.remove(&self.nodes.remove(id as usize).key);
             }
         }
         changes.finish()
+    }
+
+    /// What the derivations that have not settled are about: their objects, those that they charge for, or else their subjects.
+    pub(crate) fn unsettled(&self) -> BTreeSet<String> {
+        let mut names = BTreeSet::new();
+        for id in &self.unsettled {
+            let Node { key, charged, .. } = &self.nodes[*id as usize];
+            let object = key
+                .0
+                .object()
+                .or_else(|| Some(charged.first()?.object().clone()));
+            names
+                .insert(object.map_or_else(|| format!("{:?}", key.0), |object| object.to_string()));
+        }
+        names
     }
 
     /// Queues the derivations that the work names or affects, and takes the first in the queue.
@@ -247,6 +279,7 @@ struct Key(Arc<dyn AnyDerivation>);
 /// The form of [`Derivation`] that can be a trait object.
 trait AnyDerivation: Any + Debug + Send + Sync {
     fn priority(&self) -> Priority;
+    fn object(&self) -> Option<ObjectKey>;
     fn run(&self, state: &mut State, work: &mut Work, statuses: &mut Statuses) -> Outcome;
     fn equals(&self, other: &dyn Any) -> bool;
     fn hash_into(&self, hasher: &mut dyn Hasher);
@@ -257,13 +290,17 @@ impl<D: Derivation> AnyDerivation for D {
         D::PRIORITY
     }
 
+    fn object(&self) -> Option<ObjectKey> {
+        Derivation::object(self)
+    }
+
     fn run(&self, state: &mut State, work: &mut Work, statuses: &mut Statuses) -> Outcome {
         let (derived, reads) = tracking::record(|| self.derive(state));
         let has_subject = derived.is_some();
         let derived = derived.unwrap_or_default();
 
         self.store(derived.stored, state, work);
-        if let Some(object) = self.object() {
+        if let Some(object) = Derivation::object(self) {
             let status = Status {
                 conditions: derived.conditions,
                 parents: derived.parents,

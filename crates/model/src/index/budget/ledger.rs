@@ -11,6 +11,8 @@ use std::collections::BTreeMap;
 pub(crate) struct Ledger<K> {
     admitted: BTreeMap<K, usize>,
     admitted_bytes: usize,
+    /// Of all items, admitted or not.
+    demand: usize,
     /// They all come after the admitted ones.
     waiting: BTreeMap<K, usize>,
     /// Each exceeds the budget by itself. These are apart, so that they keep no later item waiting.
@@ -22,6 +24,7 @@ impl<K> Default for Ledger<K> {
         Self {
             admitted: BTreeMap::new(),
             admitted_bytes: 0,
+            demand: 0,
             waiting: BTreeMap::new(),
             oversized: BTreeMap::new(),
         }
@@ -62,9 +65,15 @@ impl<K: Ord + Clone> Ledger<K> {
 
     /// Sets or removes the bytes of an item. Returns the items that were then displaced or admitted.
     pub(crate) fn set(&mut self, item: &K, bytes: Option<usize>, budget: usize) -> Vec<K> {
-        self.admitted_bytes -= self.admitted.remove(item).unwrap_or(0);
-        self.waiting.remove(item);
-        self.oversized.remove(item);
+        let admitted = self.admitted.remove(item);
+        self.admitted_bytes -= admitted.unwrap_or(0);
+        let before = admitted
+            .or(self.waiting.remove(item))
+            .or(self.oversized.remove(item));
+
+        // No budget is that large, and the sum cannot overflow.
+        let counted = |bytes: Option<usize>| bytes.unwrap_or(0).min(1 << 40);
+        self.demand = self.demand - counted(before) + counted(bytes);
 
         if let Some(bytes) = bytes {
             let list = if bytes > budget {
@@ -95,6 +104,26 @@ impl<K: Ord + Clone> Ledger<K> {
             moved.push(first);
         }
         moved
+    }
+
+    pub(super) fn demand(&self) -> usize {
+        self.demand
+    }
+
+    /// Decides on all items again. Returns those whose admission has changed.
+    pub(super) fn set_budget(&mut self, budget: usize) -> Vec<K> {
+        let before = std::mem::take(self);
+        let items = before
+            .admitted
+            .iter()
+            .chain(&before.waiting)
+            .chain(&before.oversized);
+        for (item, bytes) in items.clone() {
+            self.set(item, Some(*bytes), budget);
+        }
+
+        let changed = items.filter(|(item, _)| self.is_refused(item) != before.is_refused(item));
+        changed.map(|(item, _)| item.clone()).collect()
     }
 
     fn precedes_waiting<Q>(&self, item: &Q) -> bool

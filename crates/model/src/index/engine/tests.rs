@@ -1,10 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Which writes affect which reads. A write that is missed leaves a stale result, and one too many costs time.
 
-use std::sync::Arc;
+use std::sync::atomic::{AtomicBool, Ordering};
+use std::sync::{Arc, LazyLock};
+
+use kinds::{Kind, ObjectKey};
 
 use super::tracking::record;
-use super::{AddressIndex, LabelIndex, Links, SelectorIndex, Table, Work};
+use super::{AddressIndex, Derivation, LabelIndex, Links, SelectorIndex, Table, Tracker, Work};
+use crate::index::Index;
+use crate::index::derived::Derived;
+use crate::index::state::State;
+use crate::mesh::Mesh;
 use crate::object::{Labels, NamespacedName};
 
 /// Whether `write` would run a derivation again that did `read`.
@@ -182,4 +189,53 @@ fn an_owner_past_those_that_are_read_affects_no_reader() {
             |index: &mut AddressIndex<u8>, work: &mut Work| index.replace(&owner, &[], &ip, work);
         assert_eq!(affects(&mut index, read, write), expected);
     }
+}
+
+#[test]
+fn a_derivation_that_affects_itself_is_reported_until_it_settles() {
+    static OWN_RESULT: LazyLock<Tracker> = LazyLock::new(Tracker::default);
+    static IS_CHANGING: AtomicBool = AtomicBool::new(true);
+
+    #[derive(Debug, PartialEq, Eq, Hash)]
+    struct Cycle;
+
+    impl Derivation for Cycle {
+        type Stored = ();
+
+        fn object(&self) -> Option<ObjectKey> {
+            Some(name("shop/web").key(Kind::HTTPRoute))
+        }
+
+        fn derive(&self, _: &State) -> Option<Derived> {
+            OWN_RESULT.read(());
+            Some(Derived::default())
+        }
+
+        fn store(&self, (): (), _: &mut State, work: &mut Work) {
+            if IS_CHANGING.load(Ordering::Relaxed) {
+                OWN_RESULT.write((), work);
+            }
+        }
+    }
+
+    let mut index = Index::new(Mesh {
+        cluster_id: "one".to_owned(),
+        cluster_domain: "cluster.local".to_owned(),
+        trust_domain: spiffe::TrustDomain::default(),
+        root_namespace: "istio-system".to_owned(),
+        auto_allocate: None,
+        dry_run_at_ztunnels: true,
+    });
+    index.work.ensure(Cycle);
+    index.derive();
+    let reported = Vec::from_iter(index.unsettled());
+    assert!(
+        matches!(&reported[..], [one] if one.starts_with("HTTPRoute shop/web: ")),
+        "{reported:?}"
+    );
+
+    IS_CHANGING.store(false, Ordering::Relaxed);
+    OWN_RESULT.write((), &mut index.work);
+    index.derive();
+    assert_eq!(index.unsettled().count(), 0);
 }

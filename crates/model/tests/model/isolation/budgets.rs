@@ -320,6 +320,41 @@ fn a_namespace_over_its_budget_costs_another_nothing() {
 }
 
 #[test]
+fn namespaces_that_exceed_the_total_together_lose_their_newest_routes_until_there_is_room() {
+    // Each large namespace is within its own budget.
+    let routes = |namespace: &str| {
+        times(40, |n| {
+            let mut route = large_route(
+                &format!("r{n:02}"),
+                &json!({"name": "edge", "namespace": "shop"}),
+            );
+            route["metadata"]["namespace"] = namespace.into();
+            route
+        })
+    };
+    let index = index_with(|consent| {
+        consent.namespace_budget = BUDGET;
+        consent.total_budget = 3 * BUDGET / 2;
+    });
+    let mut cluster = Cluster::new(index, &[manifests(SHARED), routes("a")].concat());
+    assert_eq!(cluster.findings(Kind::HTTPRoute, "a/r39"), "");
+
+    cluster.apply(&routes("b"));
+    for name in ["a/r39", "b/r39"] {
+        let findings = cluster.findings(Kind::HTTPRoute, name);
+        assert!(findings.contains("TOTAL_BUDGET_MIB"), "{name}: {findings}");
+    }
+    for name in ["a/r00", "b/r00", "shop/web"] {
+        assert_eq!(cluster.findings(Kind::HTTPRoute, name), "", "{name}");
+    }
+
+    for n in 0..40 {
+        cluster.delete(Kind::HTTPRoute, &format!("b/r{n:02}"));
+    }
+    assert_eq!(cluster.findings(Kind::HTTPRoute, "a/r39"), "");
+}
+
+#[test]
 fn what_is_refused_does_not_depend_on_the_order_of_events() {
     for (position, (.., objects)) in oversized_inputs().into_iter().enumerate() {
         let mut reversed = cluster(&[]);
