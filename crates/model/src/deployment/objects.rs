@@ -4,6 +4,7 @@
 use serde_json::{Value, json};
 
 use super::class::Role;
+use super::plan::APPLIED_HASH;
 use crate::input::gateway_api::names::label_value;
 use crate::wellknown;
 
@@ -51,6 +52,27 @@ pub(super) fn selects_its_pods(object: &Value, gateway: &kinds::Gateway) -> bool
 fn owners(object: &Value) -> impl Iterator<Item = &Value> {
     let owners = object["metadata"]["ownerReferences"].as_array();
     owners.into_iter().flatten()
+}
+
+/// What the API server has made of a write. A webhook may have changed it, and would do so again.
+#[derive(Debug, PartialEq)]
+pub(super) struct Applied {
+    hash: Value,
+    resource_version: Value,
+}
+
+impl Applied {
+    pub(super) fn new(desired: &Value, stored: &Value) -> Self {
+        Self {
+            hash: desired["metadata"]["annotations"][APPLIED_HASH].clone(),
+            resource_version: stored["metadata"]["resourceVersion"].clone(),
+        }
+    }
+
+    /// Whether neither has changed since.
+    pub(super) fn is_current(&self, desired: &Value, actual: &Value) -> bool {
+        self.resource_version.is_string() && *self == Self::new(desired, actual)
+    }
 }
 
 /// Whether `desired` is a subset of `actual`. A field that is no longer desired shows in the hash annotation.

@@ -10,7 +10,9 @@ use serde_json::{Map, Value, json};
 
 use super::class::Role;
 use super::mode::{DeployMode, deploy_mode, parameters};
-use super::objects::{belongs_to_another, is_owned, is_subset, may_apply, selects_its_pods};
+use super::objects::{
+    Applied, belongs_to_another, is_owned, is_subset, may_apply, selects_its_pods,
+};
 use super::overlay::{MAX_NAMESPACE_BYTES, Overlay, Overlays};
 use super::plan::{ObjectNames, PlannedObject, WaypointSettings};
 use super::refusal::{ApplyFailures, missing_consent};
@@ -79,6 +81,8 @@ pub struct Reconciler {
     defaults: BTreeMap<ObjectKey, Arc<kinds::ConfigMap>>,
     /// The objects that have the managed label.
     managed: BTreeMap<ObjectKey, Value>,
+    /// The last write of each of them.
+    applied: BTreeMap<ObjectKey, Applied>,
     /// Polled objects: those that a Gateway references, and those whose name one of ours needs. `None` if not found.
     polled: BTreeMap<ObjectKey, Option<Value>>,
     /// The parsed form of the polled ConfigMaps.
@@ -102,6 +106,7 @@ impl Reconciler {
             class_deleted: false,
             defaults: BTreeMap::new(),
             managed: BTreeMap::new(),
+            applied: BTreeMap::new(),
             polled: BTreeMap::new(),
             parsed: BTreeMap::new(),
             failures: ApplyFailures::default(),
@@ -204,6 +209,7 @@ impl Reconciler {
                 self.class_deleted |= self.classes.remove(&key).is_some();
                 self.defaults.remove(&key);
                 self.managed.remove(&key);
+                self.applied.remove(&key);
                 if key.kind == Kind::Namespace {
                     self.revisions.remove(&key.name);
                 }
@@ -272,7 +278,9 @@ impl Reconciler {
     /// Caches the result of a write, so that the next reconcile does not depend on the watch event.
     pub fn cache_write(&mut self, task: WriteTask, updated: Value) {
         match task {
-            WriteTask::Apply { object, .. } if object.kind != Kind::GatewayClass => {
+            WriteTask::Apply { object, body } if object.kind != Kind::GatewayClass => {
+                self.applied
+                    .insert(object.clone(), Applied::new(&body, &updated));
                 self.managed.insert(object, updated);
             }
             WriteTask::Delete { object, .. } => {
@@ -532,7 +540,13 @@ impl Reconciler {
         let mut failure = None;
         for PlannedObject { key, body, .. } in objects {
             let actual = self.managed.get(&key);
-            let is_current = actual.is_some_and(|actual| is_subset(&body, actual));
+            let is_current = actual.is_some_and(|actual| {
+                is_subset(&body, actual)
+                    || self
+                        .applied
+                        .get(&key)
+                        .is_some_and(|applied| applied.is_current(&body, actual))
+            });
             if !is_current
                 && borrowed_account.as_ref() != Some(&key)
                 && !user_objects.contains_key(&key)

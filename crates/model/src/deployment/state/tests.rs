@@ -160,6 +160,31 @@ fn objects_are_applied_once_and_addresses_are_set_when_a_replica_is_ready() {
 }
 
 #[test]
+fn what_a_webhook_has_changed_is_applied_again_only_after_another_change() {
+    let mut fixture = Fixture::new(json!({}));
+    fixture.lookup(&[]);
+    fixture.reconcile();
+    let image = "/spec/template/spec/containers/0/image";
+    *fixture
+        .managed(Kind::Deployment)
+        .pointer_mut(image)
+        .expect("an image") = json!("other");
+
+    let task = fixture.state.reconcile(now(), false).remove(0);
+    let WriteTask::Apply { body, .. } = &task else {
+        panic!("the Deployment is not applied");
+    };
+    let mut stored = body.clone();
+    *stored.pointer_mut(image).expect("an image") = json!("mirror.example/waypoint:1");
+    stored["metadata"]["resourceVersion"] = json!("7");
+    fixture.state.cache_write(task, stored);
+    assert_eq!(fixture.reconcile(), [""; 0]);
+
+    fixture.managed(Kind::Deployment)["metadata"]["resourceVersion"] = json!("8");
+    assert_eq!(fixture.reconcile(), ALL_WRITES[1..2]);
+}
+
+#[test]
 fn modified_or_deleted_objects_are_restored_and_added_fields_are_kept() {
     let mut fixture = Fixture::new(json!({}));
     fixture.lookup(&[]);
