@@ -5,6 +5,7 @@ mod simulate;
 
 use std::collections::BTreeMap;
 
+use kinds::ProblemKind;
 use kinds::{Diagnostic, Document, Event, Kind, Object, ObjectKey, Severity};
 
 pub use self::simulate::set_default_namespace;
@@ -138,6 +139,7 @@ impl<'d> ManifestFinding<'d> {
             code,
             field,
             reason,
+            ..
         }: Finding,
     ) -> Self {
         Self {
@@ -241,19 +243,23 @@ impl<'d> Analysis<'d> {
     }
 
     /// The fields that are invalid or not supported.
-    pub fn problems(&self) -> Vec<Diagnostic> {
-        let field_problems = self.index.problems();
-        let field_problems = field_problems
-            .map(|(object, problem)| self.locate(object, &problem.field, &problem.reason));
-        let mut problems: Vec<_> = field_problems
-            .chain(self.parse_problems.iter().cloned())
-            .collect();
+    pub fn problems(&self) -> Vec<(Diagnostic, ProblemKind)> {
+        let field_problems = self.index.problems().map(|(object, problem)| {
+            (
+                self.locate(object, &problem.field, &problem.reason),
+                problem.kind,
+            )
+        });
+        let mut problems = Vec::from_iter(field_problems);
+        let invalid = |diagnostic| (diagnostic, ProblemKind::Invalid);
+        problems.extend(self.parse_problems.iter().cloned().map(invalid));
         for object in self.documents.keys() {
             let conditions = self.index.parents(object).iter();
             let conditions = conditions.flat_map(|parent| &parent.conditions);
             let unsupported = conditions.filter(|condition| is_unsupported(condition));
-            problems
-                .extend(unsupported.map(|condition| self.locate(object, "", &condition.message)));
+            problems.extend(
+                unsupported.map(|condition| invalid(self.locate(object, "", &condition.message))),
+            );
         }
         problems
     }

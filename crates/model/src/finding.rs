@@ -3,6 +3,8 @@
 
 use std::fmt;
 
+pub use kinds::ProblemKind;
+
 use crate::object::Problem;
 
 /// On any object: the codes that are not reported for it, separated by commas, or `*`.
@@ -17,6 +19,19 @@ pub struct Finding {
     pub field: String,
     /// The cause and its effect.
     pub reason: String,
+    pub kind: ProblemKind,
+}
+
+impl Finding {
+    /// That of its code, unless nothing is wrong with the object.
+    pub fn fix(&self) -> &'static str {
+        match self.kind {
+            ProblemKind::NodeFault => {
+                "Read the log of the node agent on the pod's node, and its preflight in `ambient check`"
+            }
+            _ => self.code.fix(),
+        }
+    }
 }
 
 impl fmt::Display for Finding {
@@ -84,8 +99,8 @@ macro_rules! codes {
 codes! {
     InvalidField: Error, "IST0106 IST0125 IST0166", "A field is invalid, unknown or not supported",
         "Correct or remove the field";
-    UnresolvedReference: Error, "IST0101 IST0112 IST0132 IST0145 IST0161 IST0165 IST0174", "What the object names is missing, not permitted, or taken by another",
-        "Correct the reference, or create what is missing. A policy must be in its target's namespace; a backend takes the Service's port, not its targetPort";
+    UnresolvedReference: Error, "IST0101 IST0112 IST0132 IST0145 IST0161 IST0165 IST0174", "What the object names is missing, cannot be read, or is not permitted",
+        "Correct the reference, or provide what the message names";
     NotAccepted: Error, "IST0101 IST0132 IST0145 IST0161 IST0166 IST0171", "The object has another negative status condition",
         "Correct what the message names; the object's status has all its conditions";
     WaypointUnavailable: Error, "", "The label istio.io/use-waypoint names no waypoint that serves this traffic",
@@ -136,6 +151,8 @@ codes! {
         "Run `ambient cluster check`";
     NotInMesh: Info, "IST0102", "A namespace with pods is not in the mesh",
         "Label it istio.io/dataplane-mode=ambient, or =none if that is intended";
+    Shadowed: Info, "", "Clients in other namespaces get another namespace's ServiceEntry for the host",
+        "If they should get this one, with its waypoint and policies, set the other entry's exportTo to [.]";
     UndeclaredProtocol: Info, "IST0118", "A waypoint has to detect a port's protocol",
         "Set appProtocol, or start the port's name with its protocol";
     EmptySubset: Info, "IST0173", "A subset matches no pod",
@@ -149,11 +166,19 @@ impl Code {
         self.of(Problem::new(field, reason))
     }
 
-    pub fn of(self, Problem { field, reason }: Problem) -> Finding {
+    pub fn of(
+        self,
+        Problem {
+            field,
+            reason,
+            kind,
+        }: Problem,
+    ) -> Finding {
         Finding {
             code: self,
             field,
             reason,
+            kind,
         }
     }
 

@@ -38,19 +38,27 @@ pub struct AffectedTraffic {
     pub hosts: Vec<String>,
     /// Traffic to any service or pod of the object's namespace.
     pub namespace: bool,
+    /// Traffic from any pod of the object's namespace.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub clients: bool,
 }
 
 impl AffectedTraffic {
     const NAMESPACE: Self = Self {
         hosts: Vec::new(),
         namespace: true,
+        clients: false,
     };
 
     fn to_hosts(hosts: impl IntoIterator<Item = Host>) -> Self {
         Self {
             hosts: hosts.into_iter().map(|host| host.to_string()).collect(),
-            namespace: false,
+            ..Self::default()
         }
+    }
+
+    fn everything() -> Self {
+        Self::to_hosts([Host::from("*")])
     }
 
     fn to_targets(state: &State, targets: &[Target]) -> Self {
@@ -146,7 +154,20 @@ pub(crate) fn affected_traffic(state: &State, object: &ObjectKey) -> AffectedTra
             Some(AffectedTraffic::default())
         }
         Kind::Service => Some(to_service(ParentKey::Service(name))),
-        Kind::ServiceEntry => Some(to_service(ParentKey::ServiceEntry(name))),
+        // Also the hosts that it has lost to another entry.
+        Kind::ServiceEntry => {
+            let entry = state.workloads.entries.objects().get(&name);
+            entry.map(|entry| AffectedTraffic::to_hosts(entry.hosts.iter().cloned()))
+        }
+        // The mesh configuration.
+        Kind::ConfigMap => Some(AffectedTraffic::everything()),
+        Kind::Sidecar | Kind::PeerAuthentication if namespace == state.root_namespace() => {
+            Some(AffectedTraffic::everything())
+        }
+        Kind::Sidecar => Some(AffectedTraffic {
+            clients: true,
+            ..AffectedTraffic::NAMESPACE
+        }),
         Kind::DestinationRule => {
             let rule = state.routes.destination_rules.get(&name);
             rule.map(|rule| AffectedTraffic::to_hosts(rule.host.clone()))
@@ -168,6 +189,11 @@ pub(crate) fn affected_traffic(state: &State, object: &ObjectKey) -> AffectedTra
                         AffectedTraffic::default()
                     }
                     WorkloadScope::Selected(_) => AffectedTraffic::NAMESPACE,
+                    WorkloadScope::All
+                        if policy.targets.is_empty() && namespace == state.root_namespace() =>
+                    {
+                        AffectedTraffic::everything()
+                    }
                     WorkloadScope::All => AffectedTraffic::to_targets(state, &policy.targets),
                 })
         }

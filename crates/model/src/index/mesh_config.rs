@@ -10,6 +10,7 @@ use super::discovery;
 use super::engine::{Derivation, Value, Work};
 use super::policy::telemetry::telemetry_sink;
 use super::state::{Change, Component, Settings, State};
+use crate::index::statuses::Origin;
 use crate::input::istio::mesh_config::defaults::MeshDefaults;
 use crate::input::istio::mesh_config::service_scope::ServiceScope;
 use crate::input::istio::mesh_config::{self, MeshConfig, field};
@@ -195,6 +196,8 @@ struct MeshConfigProblems(NamespacedName);
 
 impl Derivation for MeshConfigProblems {
     type Stored = ();
+
+    const ORIGIN: Origin = Origin::Translation;
 
     fn object(&self) -> Option<ObjectKey> {
         Some(self.0.key(Kind::ConfigMap))

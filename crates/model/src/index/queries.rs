@@ -2,8 +2,10 @@
 //! What the rest of the control plane asks the index. [`super::linkerd`] and [`super::remote`] have their own queries.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use kinds::ProblemKind;
 use kinds::{Kind, ObjectKey, ParentReference, ServiceEntryAddress};
 use proto::security::Authorization;
 
@@ -122,6 +124,13 @@ impl Index {
             .flat_map(|origins| self.statuses.problems(origins))
     }
 
+    /// One message for each object whose configuration kept changing within a batch.
+    pub fn unsettled(&self) -> impl Iterator<Item = String> {
+        self.engine.unsettled().into_iter().map(|name| {
+            format!("{name}: its configuration does not settle, so proxies may have a wrong one; this is a bug in Culvert, which changing or deleting the object may avoid")
+        })
+    }
+
     /// The current misconfigurations that are at least warnings.
     pub fn findings(&self) -> Findings {
         self.findings_from(Severity::Warning)
@@ -147,11 +156,15 @@ impl Index {
         let mut findings = self.checks.findings(&self.state);
         for (origins, code) in CODES {
             for (object, problem) in self.statuses.problems(origins) {
-                // It is honoured.
-                let code = if problem.field.ends_with(".insecureSkipVerify") {
-                    Code::Unprotected
-                } else {
-                    code
+                let code = match problem.kind {
+                    // It is honoured.
+                    _ if problem.field.ends_with(".insecureSkipVerify") => Code::Unprotected,
+                    ProblemKind::NoEffect => Code::NoEffect,
+                    ProblemKind::Taken => Code::Conflict,
+                    ProblemKind::OverLimit => Code::OverLimit,
+                    ProblemKind::Invalid | ProblemKind::MissingSecret | ProblemKind::NodeFault => {
+                        code
+                    }
                 };
                 findings::add_finding(&mut findings, code, object.clone(), problem.clone());
             }
@@ -174,6 +187,16 @@ impl Index {
     /// report those themselves.
     pub fn affected_by(&self, object: &ObjectKey) -> AffectedTraffic {
         findings::affected_traffic(&self.state, object)
+    }
+
+    /// The NetworkPolicies that would block a TCP connection between two addresses, if the CNI enforces them. `None` also if
+    /// the mesh enforces them, because its proxies then know the verdict.
+    pub fn blocking_network_policies(
+        &self,
+        source: IpAddr,
+        destination: SocketAddr,
+    ) -> Option<network_policy::Denial> {
+        super::workloads::network_policy::blocking(&self.state, source, destination)
     }
 
     /// The pod of this name, in any phase.

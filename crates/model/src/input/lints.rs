@@ -184,6 +184,10 @@ fn unknown_annotations(object: &Object) -> impl Iterator<Item = Problem> {
             .any(|known| known == key);
         let reason = if !is_known && PREFIXES.iter().any(|prefix| key.starts_with(prefix)) {
             "is not a known annotation, and has no effect"
+        } else if key.starts_with("traffic.sidecar.istio.io/")
+            && !object.annotations().contains_key("sidecar.istio.io/status")
+        {
+            "has no effect without a sidecar: all TCP ports are captured. To admit plaintext on one, use a PeerAuthentication's portLevelMtls"
         } else if key == "kubernetes.io/ingress.class"
             && matches!(object.kind(), Kind::Pod | Kind::Namespace)
         {

@@ -81,6 +81,35 @@ pub(super) fn check(state: &State, findings: &mut Findings) {
             format!("{other} declares another protocol for {host}:{port}"),
         );
     });
+
+    check_shadowed_entries(state, findings);
+}
+
+/// Several namespaces may have an entry for a host. A client gets that of its own namespace, or else the oldest.
+fn check_shadowed_entries(state: &State, findings: &mut Findings) {
+    // No namespace has this name, so it stands for all that have no entry.
+    const OTHERS: &str = "";
+
+    let entries = state.workloads.entries.objects().iter();
+    for (name, entry) in entries.filter(|(_, entry)| entry.is_exported_to(OTHERS)) {
+        for host in &entry.hosts {
+            let mut claimants = state.workloads.entries.claimants(host);
+            if let Some((oldest, _)) = claimants.find(|(_, entry)| entry.is_exported_to(OTHERS))
+                && oldest.namespace != name.namespace
+            {
+                let reason = format!(
+                    "only clients in {} get this entry for {host}; the others get {oldest}",
+                    name.namespace
+                );
+                add_finding(
+                    findings,
+                    Code::Shadowed,
+                    name.key(Kind::ServiceEntry),
+                    Problem::new("spec.hosts", reason),
+                );
+            }
+        }
+    }
 }
 
 /// An object gives a value to a subject.

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Namespaces and pods that are not in the mesh, and subsets without pods.
 
+use kinds::ProblemKind;
 use kinds::{Kind, ObjectKey};
 
 use super::{Findings, add_finding};
@@ -39,7 +40,7 @@ pub(super) fn check(state: &State, findings: &mut Findings) {
                 findings,
                 Code::Unprotected,
                 pod.key(Kind::Pod),
-                Problem::new("metadata.annotations", reason),
+                Problem::new("metadata.annotations", reason).of_kind(ProblemKind::NodeFault),
             );
         }
 

@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use bytes::Bytes;
+use kinds::ProblemKind;
 use kinds::{Kind, ObjectKey};
 use prost::Message as _;
 use proto::waypoint as wire;
@@ -268,10 +269,13 @@ impl Derivation for PluginResources {
                     if state.settings.serves_ingress
                         && state.ingress.secrets.get(secret).is_none() =>
                 {
-                    problems.push(Problem::new(
-                        field,
-                        format!("{error}, so the image is pulled without credentials"),
-                    ));
+                    problems.push(
+                        Problem::new(
+                            field,
+                            format!("{error}, so the image is pulled without credentials"),
+                        )
+                        .of_kind(ProblemKind::MissingSecret),
+                    );
                 }
                 Err(error) => {
                     secret_error = Some(Problem::new(field, &error));

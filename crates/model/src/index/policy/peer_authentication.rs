@@ -5,6 +5,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use kinds::{Kind, ObjectKey};
+use proto::STATIC_STRICT;
 
 use super::targets::unmatched_scope;
 use crate::finding::Code;
@@ -14,9 +15,9 @@ use crate::index::findings::{Findings, add_finding};
 use crate::index::state::{Change, Component, State};
 use crate::index::workloads::service_entry::ByAge;
 use crate::input::istio::peer_authentication::mtls::{
-    InheritedMode, MtlsRequirement, STATIC_STRICT, peer_accepted,
+    InheritedMode, MtlsRequirement, peer_accepted,
 };
-use crate::input::istio::peer_authentication::{self, PeerAuthentication, mtls};
+use crate::input::istio::peer_authentication::{self, Mode, PeerAuthentication, mtls};
 use crate::input::istio::selector::WorkloadScope;
 use crate::object::{Labels, NamespacedName, Problem};
 
@@ -134,6 +135,26 @@ impl Component for PeerAuthentications {
                     problem,
                 );
             }
+
+            let oldest = match policy.scope.selector() {
+                Some(labels) => self
+                    .by_selector
+                    .get(&(name.namespace.clone(), labels.clone()))
+                    .and_then(BTreeSet::first),
+                None => self.namespace_wide.get(&*name.namespace).next(),
+            };
+            // An invalid policy may be enforced as STRICT beside the oldest.
+            if let Some((_, oldest)) =
+                oldest.filter(|(_, oldest)| oldest != name && !policy.overrides)
+            {
+                let reason = format!("is ignored, because the older {oldest} has the same scope");
+                add_finding(
+                    findings,
+                    Code::Conflict,
+                    name.key(Kind::PeerAuthentication),
+                    Problem::new("spec", reason),
+                );
+            }
         }
     }
 }
@@ -192,37 +213,53 @@ impl Derivation for StaticStrict {
 
 /// The name of the policy that enforces a workload's mTLS mode, if that needs one.
 pub(crate) fn mtls_policy_name(state: &State, namespace: &str, labels: &Labels) -> Option<String> {
-    let policies = &state.policy.peer_authentications;
-    let root = state.root_namespace();
-    // In the root namespace, a policy with a selector is ignored.
-    let own = if namespace == root {
-        None
-    } else {
-        policies.oldest(policies.selectors.selecting(namespace, labels))
-    };
-
+    let own = selecting_policy(state, namespace, labels);
     match mtls::requirement(
         own.map(|(_, policy)| policy),
         inherited_mode(state, namespace),
     ) {
         MtlsRequirement::None => None,
-        MtlsRequirement::Strict => Some(format!("{root}/{STATIC_STRICT}")),
+        MtlsRequirement::Strict => Some(format!("{}/{STATIC_STRICT}", state.root_namespace())),
         // Only a policy that selects the workload can have port-level modes.
         MtlsRequirement::ByPort(_) => own.map(|(name, _)| mtls::derived_name(name).to_string()),
     }
 }
 
-fn inherited_mode(state: &State, namespace: &str) -> InheritedMode {
+/// NAMESPACE/NAME of the narrowest policy that sets a workload's mode, or an empty string.
+pub(crate) fn mode_source(state: &State, namespace: &str, labels: &Labels) -> String {
+    let own = selecting_policy(state, namespace, labels).filter(sets_mode);
+    let source = own.or_else(|| inherited_policy(state, namespace));
+    source.map(|(name, _)| name.to_string()).unwrap_or_default()
+}
+
+type Named<'s> = (&'s NamespacedName, &'s PeerAuthentication);
+
+fn sets_mode((_, policy): &Named<'_>) -> bool {
+    policy.mode != Mode::Unset
+}
+
+/// In the root namespace, a policy with a selector is ignored.
+fn selecting_policy<'s>(state: &'s State, namespace: &str, labels: &Labels) -> Option<Named<'s>> {
+    let policies = &state.policy.peer_authentications;
+    if namespace == state.root_namespace() {
+        return None;
+    }
+    policies.oldest(policies.selectors.selecting(namespace, labels))
+}
+
+/// The namespace's policy overrides the mesh's. Of each, only the oldest counts, even if it sets no mode.
+fn inherited_policy<'s>(state: &'s State, namespace: &str) -> Option<Named<'s>> {
     let policies = &state.policy.peer_authentications;
     let of_namespace = |namespace: &str| {
         let (_, oldest) = policies.namespace_wide.get(namespace).next()?;
-        policies.objects.get(oldest)
+        policies.objects.get_key_value(oldest).filter(sets_mode)
     };
-    let root = state.root_namespace();
-    let own = if namespace == root {
-        None
-    } else {
-        of_namespace(namespace)
-    };
-    mtls::inherited_mode(of_namespace(root), own)
+    of_namespace(namespace).or_else(|| of_namespace(state.root_namespace()))
+}
+
+fn inherited_mode(state: &State, namespace: &str) -> InheritedMode {
+    match inherited_policy(state, namespace) {
+        Some((_, policy)) if policy.mode == Mode::Strict => InheritedMode::Strict,
+        _ => InheritedMode::Permissive,
+    }
 }

@@ -5,6 +5,7 @@ use std::collections::BTreeSet;
 use std::sync::Arc;
 use std::time::UNIX_EPOCH;
 
+use kinds::ProblemKind;
 use kinds::{Kind, ObjectKey};
 use prost::Message as _;
 use proto::waypoint as wire;
@@ -325,7 +326,10 @@ impl Derivation for AuthenticationStatus {
         let is_for_workloads =
             targets.is_empty() || matches!(config.scope, Some(WorkloadScope::Selected(_)));
         if is_for_workloads && at_gateways.is_none() {
-            problems.insert(0, Problem::new("spec", NOT_ENFORCED));
+            problems.insert(
+                0,
+                Problem::new("spec", NOT_ENFORCED).of_kind(ProblemKind::NoEffect),
+            );
         }
 
         let message = join_problems(problems.iter().chain(&config.problems));

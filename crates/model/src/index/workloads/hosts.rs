@@ -5,6 +5,7 @@
 //! namespace's definition if there is one. Otherwise they use the canonical one: the Service, or else the oldest entry
 //! that is visible to them.
 
+use kinds::ProblemKind;
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
@@ -145,6 +146,7 @@ pub(crate) fn host_conflict(state: &State, name: &NamespacedName, host: &str) ->
         "spec.hosts",
         format!("{host} belongs to {owner}; it is left out here"),
     )
+    .of_kind(ProblemKind::Taken)
 }
 
 /// The definition of a host that a client uses.

@@ -5,9 +5,14 @@
 mod backends;
 
 use std::collections::BTreeMap;
+use std::net::{IpAddr, SocketAddr};
+use std::sync::Arc;
 
 use kinds::{Kind, ObjectKey};
-use network_policy::{Policy, Ports, Protocol, Selector, TUNNEL_POLICY_LABEL};
+use network_policy::{
+    Denial, Direction, Flow, NamedPort, Policy, Ports, Protocol, Selector, TUNNEL_POLICY_LABEL,
+    Verdict,
+};
 use prost::Message as _;
 
 use super::binding::instance_of;
@@ -153,6 +158,57 @@ impl Component for NetworkPolicies {
 
 fn is_enforced(state: &State) -> bool {
     state.settings.startup.installation.enforces_network_policy
+}
+
+/// See [`crate::index::Index::blocking_network_policies`].
+pub(crate) fn blocking(state: &State, source: IpAddr, destination: SocketAddr) -> Option<Denial> {
+    if is_enforced(state) {
+        return None;
+    }
+
+    let flow = Flow {
+        source: endpoint_at(state, source),
+        destination: endpoint_at(state, destination.ip()),
+        protocol: Protocol::Tcp,
+        port: destination.port(),
+    };
+    Direction::BOTH.into_iter().find_map(|direction| {
+        let namespace = &flow.subject(direction).pod.as_ref()?.namespace;
+        let policies = state
+            .workloads
+            .network_policies
+            .objects
+            .in_namespace(namespace);
+        match network_policy::evaluate(policies.map(|(_, stored)| &stored.policy), &flow, direction)
+        {
+            Verdict::Denied(denial) => Some(denial),
+            Verdict::NotIsolated | Verdict::Allowed(_) => None,
+        }
+    })
+}
+
+fn endpoint_at(state: &State, ip: IpAddr) -> network_policy::Endpoint {
+    let pods = &state.workloads.pods;
+    let owner = pods
+        .by_address()
+        .get(ip)
+        .iter()
+        .find_map(|name| Some((name, pods.get(name)?)));
+    let pod = owner.map(|(name, pod)| {
+        let ports = pod.ports.iter().map(|(name, number)| NamedPort {
+            name: name.clone(),
+            protocol: Protocol::Tcp,
+            number: *number,
+        });
+        Arc::new(network_policy::Pod {
+            namespace: Arc::clone(&name.namespace),
+            namespace_labels: Arc::new(state.workloads.namespaces.labels(&name.namespace)),
+            labels: Labels::clone(&pod.labels),
+            ports: ports.collect(),
+            is_unknown: false,
+        })
+    });
+    network_policy::Endpoint { ip, pod }
 }
 
 /// The resource of an enforced policy.

@@ -21,6 +21,7 @@ use crate::index::linkerd;
 use crate::index::linkerd::workload::linkerd_of_pod;
 use crate::index::policy::authorization::policy_names;
 use crate::index::policy::bypass::required_waypoints;
+use crate::index::policy::peer_authentication::mode_source;
 use crate::index::remote::derive::add_shared_names;
 use crate::index::state::{Change, Component, State};
 use crate::input::gateway_api::names::label_value;
@@ -194,6 +195,7 @@ impl Derivation for PodResource {
         let (mut message, stored) = build_workload(state, &self.0, pod, admission);
         // Other clusters do not get these.
         message.network_policy = attributes.into_message(admission);
+        message.peer_authentication = mode_source(state, &self.0.namespace, &pod.labels);
         message.udp_tunnel = pod.captures_udp;
         message.draining = pod.is_draining;
         derived.resources = vec![Resource::workload(message)];

@@ -355,8 +355,8 @@ fn compile(rules: &[kinds::Rule], action: wire::Action, namespace: &str) -> Comp
             compiled
                 .problems
                 .extend(entry.problems.iter().map(|problem| Problem {
-                    field: problem.field.clone(),
                     reason: format!("{}; {}", problem.reason, consequence(action)),
+                    ..problem.clone()
                 }));
         }
         if !is_complete && action != wire::Action::Deny {

@@ -152,7 +152,7 @@ pub(crate) fn parse(gateway: &kinds::IstioGateway) -> Parsed<IstioGateway> {
                 }
             }
         }
-        problems.extend(warnings.into_iter().map(|Problem { field, reason }| {
+        problems.extend(warnings.into_iter().map(|Problem { field, reason, .. }| {
             Problem::new(format!("spec.servers[{index}].{field}"), reason)
         }));
     }

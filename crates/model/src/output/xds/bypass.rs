@@ -16,7 +16,7 @@ use crate::object::NamespacedName;
 /// The policy's name, in the root namespace. Namespaces contain no dot and names no underscore, so different sets of
 /// waypoints never collide.
 pub(crate) fn name(root: &str, waypoints: &[NamespacedName]) -> NamespacedName {
-    let mut name = "culvert_require_waypoint".to_owned();
+    let mut name = proto::REQUIRE_WAYPOINT_PREFIX.to_owned();
     for waypoint in waypoints {
         name.push_str(&format!("_{}.{}", waypoint.namespace, waypoint.name));
     }

@@ -7,6 +7,7 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use kinds::Kind;
+use kinds::ProblemKind;
 use proto::waypoint as wire;
 use proto::waypoint::listener::Kind as Protocol;
 
@@ -155,10 +156,10 @@ impl<'a> IngressPlanner<'a> {
             if charges.admit(self.state, item.for_claims(), 2 * bytes.sum::<usize>()) {
                 self.hold_hosts(planner, source, ingress, &placed);
             }
-            placed.problems.push(Problem::new(
-                "spec",
-                budget::exceeded(self.state, &name.namespace),
-            ));
+            placed.problems.push(
+                Problem::new("spec", budget::exceeded(self.state, &name.namespace))
+                    .of_kind(ProblemKind::OverLimit),
+            );
             self.placed.insert(name.clone(), placed);
             return;
         }
@@ -275,7 +276,9 @@ impl<'a> IngressPlanner<'a> {
                 "port 80 or 443 belongs to the listeners of Gateway {}; use an HTTPRoute",
                 self.gateway
             );
-            placed.problems.push(Problem::new(&rules.field, reason));
+            placed
+                .problems
+                .push(Problem::new(&rules.field, reason).of_kind(ProblemKind::Taken));
             return None;
         }
 
@@ -284,7 +287,9 @@ impl<'a> IngressPlanner<'a> {
         {
             let reason =
                 format!("Ingress {first} gets the requests that match no host; it is not served");
-            placed.problems.push(Problem::new(&rules.field, reason));
+            placed
+                .problems
+                .push(Problem::new(&rules.field, reason).of_kind(ProblemKind::Taken));
             return None;
         }
 
@@ -317,9 +322,9 @@ impl<'a> IngressPlanner<'a> {
             }
             (false, _) => "it is not served",
         };
-        placed
-            .problems
-            .push(Problem::new(&rules.field, format!("{reason}; {effect}")));
+        placed.problems.push(
+            Problem::new(&rules.field, format!("{reason}; {effect}")).of_kind(ProblemKind::Taken),
+        );
         (has_challenges && may_solve).then_some(Access::Challenges)
     }
 
@@ -363,6 +368,7 @@ impl<'a> IngressPlanner<'a> {
         // While the first is unread or half written, the gateway may have a key pair of either.
         let mut used = Vec::new();
         let mut errors = Vec::from_iter(refusal);
+        let mut kind = ProblemKind::Invalid;
         for secret in candidates {
             planner.refer_to(&ingress.namespace, &secret);
             let error = self.state.ingress.secrets.key_pair(&secret).err();
@@ -372,15 +378,17 @@ impl<'a> IngressPlanner<'a> {
                     .is_none_or(NoKeyPair::keeps_previous)
                     .then_some(secret),
             );
+            if let Some(NoKeyPair::Absent(_)) = error {
+                kind = ProblemKind::MissingSecret;
+            }
             match error {
                 None => return used,
                 Some(error) => errors.push(error.to_string()),
             }
         }
-        placed.problems.push(Problem::new(
-            format!("{}.secretName", tls.field),
-            errors.join(", and "),
-        ));
+        placed.problems.push(
+            Problem::new(format!("{}.secretName", tls.field), errors.join(", and ")).of_kind(kind),
+        );
         used
     }
 
@@ -434,9 +442,9 @@ impl<'a> IngressPlanner<'a> {
                     placed.https_hosts.insert(host.into());
                     reason.push_str("; its certificate is used");
                 }
-                placed
-                    .problems
-                    .extend(field.map(|field| Problem::new(field, reason)));
+                placed.problems.extend(
+                    field.map(|field| Problem::new(field, reason).of_kind(ProblemKind::Taken)),
+                );
             }
         }
     }

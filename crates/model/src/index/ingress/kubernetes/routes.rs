@@ -13,6 +13,7 @@ use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 
 use kinds::Kind;
+use kinds::ProblemKind;
 use proto::waypoint as wire;
 use proto::waypoint::gateway_route::Attachment;
 use proto::waypoint::listener::Kind as Protocol;
@@ -140,11 +141,9 @@ impl<'a> AtGateway<'a> {
             .cloned()
             .chain(uncovered.map(|reason| Problem::new("spec.tls", reason)));
         problems
-            .map(|problem| {
-                Problem::new(
-                    problem.field,
-                    format!("at {}: {}", self.gateway, problem.reason),
-                )
+            .map(|problem| Problem {
+                reason: format!("at {}: {}", self.gateway, problem.reason),
+                ..problem
             })
             .collect()
     }
@@ -190,10 +189,10 @@ impl<'a> AtGateway<'a> {
         };
         let Some(admitted) = Admission::new(state, place).admit_one(copies, &mut derived.charges)
         else {
-            derived.problems.push(Problem::new(
-                "spec",
-                budget::exceeded(state, &id.name.namespace),
-            ));
+            derived.problems.push(
+                Problem::new("spec", budget::exceeded(state, &id.name.namespace))
+                    .of_kind(ProblemKind::OverLimit),
+            );
             return false;
         };
 

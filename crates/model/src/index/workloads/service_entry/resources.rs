@@ -7,6 +7,7 @@
 use std::collections::{BTreeMap, BTreeSet};
 
 use ipnet::IpNet;
+use kinds::ProblemKind;
 use kinds::{Kind, ObjectKey};
 use proto::workload::NetworkMode;
 
@@ -135,7 +136,7 @@ impl Derivation for EntryResources {
             resolved
                 .conflicts
                 .iter()
-                .map(|reason| Problem::new("spec.addresses", reason)),
+                .map(|reason| Problem::new("spec.addresses", reason).of_kind(ProblemKind::Taken)),
         );
         for endpoint in &entry.endpoints {
             problems.extend(missing_gateway(state, "spec.endpoints.network", endpoint));
@@ -146,7 +147,7 @@ impl Derivation for EntryResources {
                     "{host} belongs to the ExternalName Service {service}; only clients in {} get this entry",
                     name.namespace
                 );
-                problems.push(Problem::new("spec.hosts", reason));
+                problems.push(Problem::new("spec.hosts", reason).of_kind(ProblemKind::Taken));
             }
         }
         let owned = BTreeSet::from_iter(hosts);

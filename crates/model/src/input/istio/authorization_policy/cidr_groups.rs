@@ -75,7 +75,7 @@ pub(crate) fn parse(group: &CiliumCIDRGroup) -> Parsed<CidrGroup> {
         .cloned()
         .or(unknown.map(Problem::from).next())
     {
-        Some(Problem { field, reason }) => Err(format!("is invalid ({field} {reason})")),
+        Some(Problem { field, reason, .. }) => Err(format!("is invalid ({field} {reason})")),
         None if cidrs.is_empty() => Err("is empty".to_owned()),
         None => Ok(cidrs.clone()),
     };

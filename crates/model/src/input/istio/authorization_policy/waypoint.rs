@@ -46,8 +46,8 @@ pub(super) fn policy(policy: &kinds::AuthorizationPolicy) -> (wire::Policy, Vec<
             entries()
                 .flat_map(|entry| &entry.problems)
                 .map(|problem| Problem {
-                    field: problem.field.clone(),
                     reason: format!("{}; {effect}", problem.reason),
+                    ..problem.clone()
                 }),
         );
         if is_valid || action != wire::PolicyAction::Allow {

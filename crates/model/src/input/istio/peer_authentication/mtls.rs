@@ -15,9 +15,6 @@ use crate::input::istio::authorization_policy::status::{unless_invalid, ztunnel_
 use crate::object::NamespacedName;
 use crate::status::Condition;
 
-/// The name, in the root namespace, of the policy that denies all plaintext.
-pub(crate) const STATIC_STRICT: &str = "istio_converted_static_strict";
-
 /// The mTLS mode that a workload inherits from its namespace or the mesh.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum InheritedMode {
@@ -36,22 +33,6 @@ pub(crate) enum MtlsRequirement {
     Strict,
     /// Depends on the port, and is enforced by a policy with these rules.
     ByPort(Vec<wire::Rule>),
-}
-
-/// The inherited mode. The namespace's policy overrides the mesh's.
-pub(crate) fn inherited_mode(
-    mesh: Option<&PeerAuthentication>,
-    namespace: Option<&PeerAuthentication>,
-) -> InheritedMode {
-    let explicit_mode = |level: Option<&PeerAuthentication>| {
-        level
-            .map(|peer| peer.mode)
-            .filter(|mode| *mode != Mode::Unset)
-    };
-    match explicit_mode(namespace).or_else(|| explicit_mode(mesh)) {
-        Some(Mode::Strict) => InheritedMode::Strict,
-        Some(Mode::Permissive | Mode::Disable | Mode::Unset) | None => InheritedMode::Permissive,
-    }
 }
 
 /// The effective mTLS requirement, from a workload's own policy and its inherited mode.
@@ -94,7 +75,7 @@ pub(crate) fn requirement(
 pub(crate) fn derived_name(peer: &NamespacedName) -> NamespacedName {
     NamespacedName::new(
         peer.namespace.clone(),
-        format!("converted_peer_authentication_{}", peer.name),
+        format!("{}{}", proto::PEER_AUTHENTICATION_PREFIX, peer.name),
     )
 }
 
@@ -276,24 +257,5 @@ mod tests {
         };
         assert_eq!(rules.len(), 1, "two rules would deny everything");
         assert_eq!(rules[0].clauses.len(), 3);
-    }
-
-    #[test]
-    fn a_namespace_without_a_mode_inherits_the_mesh_mode() {
-        let (strict, unset, open) = (
-            peer(Mode::Strict, &[]),
-            peer(Mode::Unset, &[]),
-            peer(Mode::Permissive, &[]),
-        );
-        assert_eq!(
-            inherited_mode(Some(&strict), Some(&unset)),
-            InheritedMode::Strict
-        );
-        assert_eq!(
-            inherited_mode(Some(&strict), Some(&open)),
-            InheritedMode::Permissive
-        );
-        assert_eq!(inherited_mode(Some(&strict), None), InheritedMode::Strict);
-        assert_eq!(inherited_mode(None, None), InheritedMode::Permissive);
     }
 }
