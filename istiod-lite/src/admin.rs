@@ -6,11 +6,13 @@ mod policy;
 use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use admin_api::cause::ObjectRef;
 use admin_api::istiod::resources::Entry;
-use admin_api::istiod::{AffectedTraffic, Finding, Problems};
+use admin_api::istiod::{AffectedTraffic, BlockingPolicies, Finding, Problems};
 use cluster::{Diagnostic, Severity};
 use http::StatusCode;
-use model::finding;
+use model::finding::{self, ProblemKind};
+use model::index::Index;
 use model::output::xds::{ResourceType, describe};
 use ops::admin::{AdminRequest, AdminResponse, Routes, json, text};
 use ops::health::Readiness;
@@ -56,6 +58,7 @@ pub(crate) fn debug(
 ) -> Routes {
     let (dump_state, policy_state) = (state.clone(), state.clone());
     let cluster_state = state.clone();
+    let index = Arc::clone(&state.index);
     let routes = match state.linkerd.clone() {
         Some(linkerd) => monitoring.get("/debug/linkerd", move |_| json(&linkerd.report())),
         None => monitoring,
@@ -71,6 +74,9 @@ pub(crate) fn debug(
         .get("/debug/ca", move |_| json(&ca.report()))
         .post("/debug/policy", move |request| {
             policy::handle(&policy_state, &request)
+        })
+        .get("/debug/network_policy", move |request| {
+            blocking_policies(&index.read(), &request)
         })
         .get("/debug/problems", move |_| json(&problems(&state)))
 }
@@ -111,6 +117,29 @@ fn config_dump(state: &SharedState, request: &AdminRequest) -> AdminResponse {
     json(&dump)
 }
 
+fn blocking_policies(index: &Index, request: &AdminRequest) -> AdminResponse {
+    let source = request.query_value("source").map(str::parse);
+    let destination = request.query_value("destination").map(str::parse);
+    let (Some(Ok(source)), Some(Ok(destination))) = (source, destination) else {
+        return text(
+            StatusCode::BAD_REQUEST,
+            "usage: /debug/network_policy?source=IP&destination=IP:PORT\n",
+        );
+    };
+
+    let blocking = index
+        .blocking_network_policies(source, destination)
+        .map(|denial| BlockingPolicies {
+            direction: denial.direction.as_str().to_owned(),
+            policies: denial
+                .policies
+                .iter()
+                .map(|key| ObjectRef::new("NetworkPolicy", key))
+                .collect(),
+        });
+    json(&blocking.unwrap_or_default())
+}
+
 /// The problems found in manifest files, objects and remote clusters, and the xDS clients that are not served.
 fn problems(state: &SharedState) -> Problems {
     let mut source_problems = state.source_problems.read().clone();
@@ -122,35 +151,41 @@ fn problems(state: &SharedState) -> Problems {
         problem.severity == Severity::Info && problem.file.as_os_str().is_empty()
     };
     let (notes, source): (Vec<_>, Vec<_>) = source_problems.iter().partition(is_note);
-    let [notes, source] =
+    let [notes, mut source] =
         [notes, source].map(|list| list.iter().map(ToString::to_string).collect::<Vec<_>>());
     let mut findings = Vec::new();
     let (mut objects, mut affects) = (BTreeMap::new(), BTreeMap::new());
     {
         let index = state.index.read();
+        source.extend(index.unsettled());
         for (object, mut found) in index.findings_from(finding::Severity::Info) {
-            findings.extend(found.iter().map(|one| Finding {
-                object: object.to_string(),
-                field: one.field.clone(),
-                message: one.reason.clone(),
-                code: one.code.name().to_owned(),
-                severity: one.code.severity().as_str().to_owned(),
-                fix: one.code.fix().to_owned(),
+            findings.extend(found.iter().map(|one| {
+                Finding {
+                    object: object.to_string(),
+                    field: one.field.clone(),
+                    message: one.reason.clone(),
+                    code: one.code.name().to_owned(),
+                    severity: one.code.severity().as_str().to_owned(),
+                    fix: one.fix().to_owned(),
+                    node: (one.kind == ProblemKind::NodeFault)
+                        .then(|| index.pod(object.namespace.as_deref()?, &object.name))
+                        .flatten()
+                        .map(|pod| pod.node.to_string()),
+                }
             }));
             found.retain(|one| one.code.severity() > finding::Severity::Info);
-            if found.is_empty() {
-                continue;
+            if !found.is_empty() {
+                objects.insert(
+                    object.to_string(),
+                    found.iter().map(ToString::to_string).collect(),
+                );
             }
-
-            objects.insert(
-                object.to_string(),
-                found.iter().map(ToString::to_string).collect(),
-            );
 
             let affected = index.affected_by(&object);
             let affected = AffectedTraffic {
                 hosts: affected.hosts,
                 namespace: affected.namespace,
+                clients: affected.clients,
             };
             affects.insert(object.to_string(), affected);
         }

@@ -19,7 +19,7 @@ use std::sync::Arc;
 use std::sync::atomic::AtomicU64;
 use std::time::Duration;
 
-use cluster::{Batch, Client, Event, Events, Kind, Source};
+use cluster::{Batch, Client, Event, Events, Source};
 use model::index::{Changes, Index, OutdatedStartup};
 use model::output::xds::ResourceType;
 use multicluster::{Clusters, RemoteClusters};
@@ -50,15 +50,6 @@ const DEBOUNCE_AFTER: Duration = Duration::from_millis(15);
 /// because it is atomic and usually comes alone. Directory events are always debounced, because files are written one
 /// by one.
 const DEBOUNCE_MAX: Duration = Duration::from_millis(50);
-/// The kinds that are not debounced.
-const ROUTE_KINDS: [Kind; 6] = [
-    Kind::HTTPRoute,
-    Kind::GRPCRoute,
-    Kind::TLSRoute,
-    Kind::TCPRoute,
-    Kind::UDPRoute,
-    Kind::VirtualService,
-];
 /// How often policies are checked for different decisions while an Istio ztunnel is connected, and unknown remote
 /// clusters for having been read or unlinked.
 const CHECK_INTERVAL: Duration = Duration::from_secs(2);
@@ -100,6 +91,42 @@ pub struct SharedState {
     pub(crate) remotes_version: Arc<AtomicU64>,
     pub(crate) offers: Offers,
     pub(crate) copies: Arc<CopyExchange>,
+}
+
+impl SharedState {
+    /// Without remote clusters and Linkerd support.
+    pub(crate) fn new(
+        config: &Config,
+        index: Index,
+        unknown_inputs: Arc<UnknownInputs>,
+        offers: Offers,
+        copies: Arc<CopyExchange>,
+    ) -> Self {
+        let xds_cache = Arc::new(XdsCache::default());
+        let modules = Modules::new(
+            Arc::clone(&xds_cache),
+            Arc::clone(&unknown_inputs),
+            config.modules.namespace_bytes,
+        );
+        Self {
+            index: Arc::new(RwLock::new(index)),
+            xds_cache,
+            source_problems: Arc::default(),
+            connections: Arc::default(),
+            gateways_changed: Arc::default(),
+            own_cluster: Arc::new(remote::OwnCluster::new(config)),
+            remotes: None,
+            linkerd: None,
+            status_queue: Arc::default(),
+            modules: Arc::new(modules),
+            unknown_inputs,
+            dropped_inputs: Arc::default(),
+            storage_problems: Arc::default(),
+            remotes_version: Arc::default(),
+            offers,
+            copies,
+        }
+    }
 }
 
 impl SharedState {
@@ -487,8 +514,7 @@ impl Controller {
     async fn debounce(&mut self, mut batch: Batch) -> Batch {
         let max_deadline = Instant::now() + DEBOUNCE_MAX;
         let is_atomic = self.source.has_atomic_changes();
-        let is_route =
-            |event| matches!(event, Event::Applied(object) if ROUTE_KINDS.contains(&object.kind()));
+        let is_route = |event| matches!(event, Event::Applied(object) if object.kind().is_route());
         // Each event is decoded, so only the first few are looked at.
         let is_urgent = |batch: &Batch| is_atomic && batch.events.iter().take(8).any(is_route);
         let mut urgent = is_urgent(&batch);
@@ -524,7 +550,9 @@ impl Controller {
             let problems = index
                 .problems()
                 .map(|(object, problem)| format!("{object}: {problem}"));
-            problems.collect::<BTreeSet<String>>()
+            problems
+                .chain(index.unsettled())
+                .collect::<BTreeSet<String>>()
         };
         self.report(problems, &source_problems);
         *self.state.source_problems.write() = source_problems;

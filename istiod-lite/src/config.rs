@@ -53,6 +53,8 @@ pub struct Config {
     pub lease: LeaseTimes,
     /// How often objects that are not watched are read from the API server.
     pub poll_interval: Duration,
+    /// Whether referenced Secrets are watched, which needs a right of its own.
+    pub watches_secrets: bool,
     /// Mesh-wide settings.
     pub mesh: Mesh,
     /// Whether the trust domain in `mesh` overrides that of the mesh configuration.
@@ -229,6 +231,7 @@ impl Config {
             replica: reader.parse("POD_NAME"),
             lease: lease(&mut reader),
             poll_interval: poll_interval(&mut reader),
+            watches_secrets: reader.parse("WATCH_SECRETS"),
             trust_domain_is_set: reader.optional::<String>("TRUST_DOMAIN").is_some(),
             multi_root: reader.parse("ISTIO_MULTIROOT_MESH"),
             multi_cluster: reader.parse("AMBIENT_ENABLE_MULTI_NETWORK"),
@@ -325,10 +328,15 @@ fn consent(reader: &mut Reader<'_>, own_namespace: &str) -> Consent {
         acme_solvers: namespaces(reader, "ACME_SOLVER_NAMESPACES"),
         privileged_gateways: namespaces(reader, "PRIVILEGED_GATEWAY_NAMESPACES"),
         istio_gateways,
-        namespace_budget: reader.value("NAMESPACE_BUDGET_MIB", |text| match text.parse::<u16>() {
-            Ok(mebibytes @ 1..) => Ok(usize::from(mebibytes) << 20),
-            _ => Err("is not a number from 1 to 65535".to_owned()),
-        }),
+        namespace_budget: reader.value("NAMESPACE_BUDGET_MIB", parse_mebibytes),
+        total_budget: reader.value("TOTAL_BUDGET_MIB", parse_mebibytes),
+    }
+}
+
+fn parse_mebibytes(text: &str) -> Result<usize, String> {
+    match text.parse::<u16>() {
+        Ok(mebibytes @ 1..) => Ok(usize::from(mebibytes) << 20),
+        _ => Err("is not a number from 1 to 65535".to_owned()),
     }
 }
 

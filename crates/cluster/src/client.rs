@@ -7,6 +7,7 @@ use std::path::{Path, PathBuf};
 use std::time::Duration;
 
 use bytes::Bytes;
+use futures_util::{Stream, StreamExt as _};
 use http::Request;
 use http::header::CONTENT_TYPE;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
@@ -200,6 +201,23 @@ impl Client {
             return Ok(Value::Null);
         }
         serde_json::from_slice(&text).map_err(RequestError::malformed)
+    }
+
+    /// Opens a watch. The stream has an item whenever the server sends something, and ends with the response or an error.
+    ///
+    /// # Errors
+    /// A status other than 2xx, a transport failure or a timeout.
+    pub async fn notifications(
+        &self,
+        path: &str,
+    ) -> Result<impl Stream<Item = ()> + use<>, RequestError> {
+        let request = Request::get(path).body(Vec::new());
+        let request =
+            request.map_err(|error| RequestError::Transport(format!("{path}: {error}")))?;
+        let chunks = self.open(request).await?.into_data_stream();
+        Ok(chunks
+            .take_while(|chunk| std::future::ready(chunk.is_ok()))
+            .map(drop))
     }
 
     /// Forced server-side apply: creates or updates the object at `path` as field manager `manager`, taking over

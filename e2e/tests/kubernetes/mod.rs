@@ -29,4 +29,5 @@ mod outages;
 mod plugins;
 mod replicas;
 mod secrets;
+mod watched_secrets;
 mod waypoints;

@@ -70,9 +70,12 @@ impl FetchedInputs {
         let (referenced, wanted) = watch::channel(references::Wanted::default());
         let (updates, references) = mpsc::channel(1);
         if let Some(client) = client {
-            let interval = config.poll_interval;
+            let settings = references::Settings {
+                poll_interval: config.poll_interval,
+                watches_secrets: config.watches_secrets,
+            };
             let unknown = Arc::clone(&state.unknown_inputs);
-            let fetch = references::run(wanted, updates, client, interval, unknown, drain.clone());
+            let fetch = references::run(wanted, updates, client, settings, unknown, drain.clone());
             task::spawn("referenced objects", fetch);
         }
 

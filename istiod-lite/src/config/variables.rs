@@ -146,6 +146,8 @@ const VARIABLES: &[Variable] = &[
         .flag("privileged-gateway-namespaces"),
     variable("NAMESPACE_BUDGET_MIB", "32", "MiB of proxy configuration that the objects of one namespace may expand to")
         .flag("namespace-budget-mib"),
+    variable("TOTAL_BUDGET_MIB", "1024", "The same for all namespaces together; beyond it, the largest get less")
+        .flag("total-budget-mib"),
     variable("WAYPOINT_IMAGE", "",
         "Container image of deployed waypoints and ingress gateways; by default registry.invalid/culvert/waypoint of this version")
         .flag("waypoint-image"),
@@ -162,9 +164,11 @@ const VARIABLES: &[Variable] = &[
     variable("ISTIOD_TAKEOVER_DELAY", "60s",
         "How long the leader locks of Istio's istiod must go unrenewed before this control plane takes over")
         .flag("istiod-takeover-delay"),
+    variable("WATCH_SECRETS", "false", "Whether the Secrets that Gateways and plugins refer to are watched instead of polled; needs the right to watch Secrets")
+        .flag("watch-secrets").syntax(Syntax::BOOLEAN),
     variable("KUBERNETES_POLL_INTERVAL", "5s",
         "How often to poll the objects that are not watched: the CA's Secret and the other replicas' certificate \
-         records; at most 20s. Referenced Secrets and CA ConfigMaps are polled at least every second")
+         records; at most 20s. Referenced Secrets and CA ConfigMaps are polled after a second, and at least every 30s")
         .flag("poll-interval"),
     variable("LEASE_DURATION", "15s",
         "How long other replicas wait for the leader to renew its Lease before they take over; a leader that stops \

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Polls, by name, the CA ConfigMaps and the Secrets that policies, listeners and plugins reference.
 //!
-//! A watch, even for one name, would need a permission that also reveals all other objects of the kind. With `get` alone
-//! they cannot be enumerated.
+//! A watch, even for one name, needs a permission that also reveals all other objects of the kind. With `get` alone
+//! they cannot be enumerated. So [`watches`] are optional.
 //!
 //! ```text
 //!  index ─► wanted: by namespace, within its limit ─► schedule (pure) ─► read ─► contents (pure) ─► index
@@ -10,6 +10,7 @@
 
 mod contents;
 mod schedule;
+mod watches;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -28,7 +29,8 @@ use tokio::time::Instant;
 
 use self::contents::Contents;
 pub(crate) use self::contents::Updates;
-use self::schedule::PollSchedule;
+use self::schedule::{PollSchedule, ReadResult};
+use self::watches::Watches;
 use crate::api_reads::get;
 use crate::inputs::UnknownInputs;
 
@@ -110,24 +112,38 @@ impl Wanted {
     }
 }
 
+#[derive(Debug, Clone, Copy)]
+pub(crate) struct Settings {
+    pub(crate) poll_interval: Duration,
+    pub(crate) watches_secrets: bool,
+}
+
 /// Sends the content of each wanted object whenever it changes. A failed request keeps the previous content. An object
 /// is read at once when it is first wanted.
 pub(crate) async fn run(
     mut wanted: watch::Receiver<Wanted>,
     updates: mpsc::Sender<Updates>,
     client: Client,
-    poll_interval: Duration,
+    settings: Settings,
     unknown: Arc<UnknownInputs>,
     drain: DrainSignal,
 ) {
-    let mut schedule = PollSchedule::new(poll_interval);
+    let mut schedule = PollSchedule::new(settings.poll_interval);
+    let mut watches = Watches::new(client.clone());
     let mut contents = Contents::new(unknown);
     let mut reads = FuturesUnordered::new();
     let mut next_round = None;
     wanted.mark_changed();
     loop {
         let due = schedule.take_ready().into_iter();
-        reads.extend(due.map(|object| read(client.clone(), object)));
+        reads.extend(due.map(|object| {
+            let freshness = if schedule.is_watched(&object) {
+                Freshness::Latest
+            } else {
+                Freshness::Cached
+            };
+            read(client.clone(), object, freshness)
+        }));
 
         tokio::select! {
             changed = wanted.changed() => {
@@ -136,6 +152,9 @@ pub(crate) async fn run(
                 }
                 let wanted = wanted.borrow_and_update().clone();
                 contents.set_wanted(&wanted);
+                if settings.watches_secrets {
+                    watches.set_wanted(&wanted.objects());
+                }
                 schedule.set_wanted(wanted.admitted, Instant::now());
                 next_round = schedule.start_rounds(Instant::now());
             }
@@ -143,9 +162,14 @@ pub(crate) async fn run(
                 next_round = schedule.start_rounds(Instant::now());
             }
             Some((object, result)) = reads.next() => {
-                schedule.finish(&object);
+                let outcome = match &result {
+                    Ok(json) => ReadResult::Version(json.as_ref().map(|json| json["metadata"]["resourceVersion"].to_string())),
+                    Err(_) => ReadResult::Failed,
+                };
+                schedule.finish(&object, outcome, Instant::now());
                 contents.record(object, result);
             }
+            Some((object, notice)) = watches.next() => schedule.notify(&object, notice),
             // While the controller is busy, changes collect into one batch.
             permit = updates.reserve(), if contents.has_updates() => match permit {
                 Ok(permit) => permit.send(contents.take_updates()),
@@ -156,17 +180,35 @@ pub(crate) async fn run(
     }
 }
 
+enum Freshness {
+    /// From the API server's cache.
+    Cached,
+    /// The cache of one API server may be behind the watch of another, and the next read is minutes away.
+    Latest,
+}
+
+/// An invalid name names no object, and could change the meaning of a path.
+fn has_valid_name(object: &ObjectKey) -> bool {
+    object
+        .namespace
+        .iter()
+        .chain([&object.name])
+        .all(|name| cluster::check_subdomain(name).is_ok())
+}
+
 async fn read(
     client: Client,
     object: ObjectKey,
+    freshness: Freshness,
 ) -> (ObjectKey, Result<Option<Value>, RequestError>) {
-    // An invalid name names no object, and could change the meaning of the path.
-    let is_invalid = |name: &String| cluster::check_subdomain(name).is_err();
-    if object.namespace.iter().any(is_invalid) || is_invalid(&object.name) {
+    if !has_valid_name(&object) {
         return (object, Ok(None));
     }
-    // `resourceVersion=0` allows a read from the API server's cache.
-    let path = WatchSpec::all(object.kind).path_of(&object) + "?resourceVersion=0";
+    let path = WatchSpec::all(object.kind).path_of(&object)
+        + match freshness {
+            Freshness::Cached => "?resourceVersion=0",
+            Freshness::Latest => "",
+        };
     let result = get(&client, &path).await;
     (object, result)
 }

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! When each referenced object is read. No I/O: the caller passes the time.
 //!
-//! Each namespace reads its objects in rounds, with its own queue and its own slots.
+//! Each namespace reads its objects in rounds, with its own queue and its own slots. An object that does not change sits out more
+//! and more of them.
 
 use std::collections::{BTreeMap, BTreeSet, VecDeque};
 use std::sync::Arc;
@@ -11,9 +12,14 @@ use cluster::ObjectKey;
 use tokio::time::Instant;
 
 use super::ByNamespace;
+use super::watches::Notice;
 
 /// The longest time between two rounds, unless [`TIME_PER_OBJECT`] requires more.
 const POLL_INTERVAL: Duration = Duration::from_secs(1);
+/// An unchanged object is read at least once in this many shortest rounds: 30 s by default.
+const MAX_BACKOFF_ROUNDS: u32 = 30;
+/// The same for a watched one. It finds a deletion that has happened between two watches.
+const WATCHED_INTERVAL: Duration = Duration::from_secs(300);
 /// Limits polling to 100 requests per second, for all small namespaces together and for each large one.
 const TIME_PER_OBJECT: Duration = Duration::from_millis(10);
 /// A namespace lengthens the rounds of others by at most this many objects.
@@ -29,6 +35,36 @@ pub(super) struct PollSchedule {
     running: BTreeMap<ObjectKey, Arc<str>>,
     /// The namespaces that may have both a queued object and a free slot.
     ready: BTreeSet<Arc<str>>,
+    /// For each wanted object.
+    history: BTreeMap<ObjectKey, History>,
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(super) enum ReadResult {
+    /// `None` if the object does not exist.
+    Version(Option<String>),
+    Failed,
+}
+
+#[derive(Debug, Default)]
+struct History {
+    /// The last result, and when it arrived. `None` if the object is to be read in the next round.
+    last: Option<(ReadResult, Instant)>,
+    backoff: Duration,
+    is_watched: bool,
+    /// It has changed since the running read started, which may therefore have the old version.
+    is_stale: bool,
+}
+
+impl History {
+    fn is_due(&self, now: Instant) -> bool {
+        let wait = if self.is_watched {
+            WATCHED_INTERVAL
+        } else {
+            self.backoff
+        };
+        self.last.as_ref().is_none_or(|(_, at)| now >= *at + wait)
+    }
 }
 
 #[derive(Debug)]
@@ -46,11 +82,18 @@ impl PollSchedule {
             namespaces: BTreeMap::new(),
             running: BTreeMap::new(),
             ready: BTreeSet::new(),
+            history: BTreeMap::new(),
         }
     }
 
     /// Queues new objects first, and drops those that are no longer wanted.
     pub(super) fn set_wanted(&mut self, mut wanted: ByNamespace, now: Instant) {
+        let mut known = std::mem::take(&mut self.history);
+        for object in wanted.values().flatten() {
+            let history = known.remove(object).unwrap_or_default();
+            self.history.entry(object.clone()).or_insert(history);
+        }
+
         for namespace in wanted.keys() {
             let new = || NamespacePolls {
                 objects: BTreeSet::new(),
@@ -89,7 +132,14 @@ impl PollSchedule {
             if now >= polls.round_started + interval {
                 polls.round_started = now;
                 if polls.queue.is_empty() {
-                    polls.queue.extend(polls.objects.iter().cloned());
+                    let is_due = |object: &&ObjectKey| {
+                        self.history
+                            .get(*object)
+                            .is_some_and(|history| history.is_due(now))
+                    };
+                    polls
+                        .queue
+                        .extend(polls.objects.iter().filter(is_due).cloned());
                     self.ready.insert(Arc::clone(namespace));
                 }
             }
@@ -118,8 +168,40 @@ impl PollSchedule {
         taken
     }
 
-    /// Frees the slot of a read.
-    pub(super) fn finish(&mut self, object: &ObjectKey) {
+    pub(super) fn is_watched(&self, object: &ObjectKey) -> bool {
+        self.history
+            .get(object)
+            .is_some_and(|history| history.is_watched)
+    }
+
+    pub(super) fn notify(&mut self, object: &ObjectKey, notice: Notice) {
+        let Some(history) = self.history.get_mut(object) else {
+            return;
+        };
+        history.is_watched = notice != Notice::Lost;
+        if notice != Notice::Opened {
+            history.last = None;
+            history.is_stale = self.running.contains_key(object);
+        }
+    }
+
+    /// Frees the slot of a read, and decides when the object is read again.
+    pub(super) fn finish(&mut self, object: &ObjectKey, result: ReadResult, now: Instant) {
+        if let Some(history) = self.history.get_mut(object) {
+            let is_unchanged = history
+                .last
+                .as_ref()
+                .is_some_and(|(last, _)| *last == result);
+            history.backoff = if is_unchanged {
+                (history.backoff * 2)
+                    .clamp(self.min_interval, self.min_interval * MAX_BACKOFF_ROUNDS)
+            } else {
+                Duration::ZERO
+            };
+            let is_current = !std::mem::take(&mut history.is_stale) && result != ReadResult::Failed;
+            history.last = is_current.then_some((result, now));
+        }
+
         if let Some(namespace) = self.running.remove(object)
             && let Some(polls) = self.namespaces.get_mut(&namespace)
         {

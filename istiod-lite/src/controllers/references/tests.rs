@@ -5,7 +5,67 @@ use serde_json::json;
 
 use super::contents::{Content, MAX_BYTES_PER_NAMESPACE};
 use super::schedule::SLOTS_PER_NAMESPACE;
+use super::watches::Notice;
 use super::*;
+
+fn version(number: u64) -> ReadResult {
+    ReadResult::Version(Some(number.to_string()))
+}
+
+/// The seconds at which one Secret is read. `event` may tell the schedule something first, and returns the result of a read.
+fn read_times(seconds: u64, event: impl Fn(u64, &mut PollSchedule) -> ReadResult) -> Vec<u64> {
+    let start = Instant::now();
+    let mut schedule = PollSchedule::new(Duration::from_secs(5));
+    schedule.set_wanted([secrets("shop", 1)].into(), start);
+
+    let is_read = |second: &u64| {
+        let now = start + Duration::from_secs(*second);
+        let result = event(*second, &mut schedule);
+        schedule.start_rounds(now);
+        let read = schedule.take_ready().pop();
+        read.map(|object| schedule.finish(&object, result, now))
+            .is_some()
+    };
+    (0..seconds).filter(is_read).collect()
+}
+
+#[test]
+fn an_unchanged_secret_backs_off_to_30_seconds_until_it_changes() {
+    let times = read_times(125, |second, _| version(u64::from(second >= 100)));
+    assert_eq!(times, [0, 1, 2, 4, 8, 16, 32, 62, 92, 122, 123, 124]);
+}
+
+#[test]
+fn a_failed_read_is_repeated_in_each_round() {
+    assert_eq!(read_times(5, |_, _| ReadResult::Failed), [0, 1, 2, 3, 4]);
+}
+
+#[test]
+fn a_watched_secret_is_read_when_it_changes_and_polled_once_the_watch_is_lost() {
+    let times = read_times(405, |second, schedule| {
+        match second {
+            0 => schedule.notify(&secret("shop", 0), Notice::Opened),
+            50 => schedule.notify(&secret("shop", 0), Notice::Changed),
+            400 => schedule.notify(&secret("shop", 0), Notice::Lost),
+            _ => {}
+        }
+        version(0)
+    });
+    assert_eq!(times, [0, 50, 350, 400, 401, 402, 404]);
+}
+
+#[test]
+fn a_change_during_a_read_causes_another() {
+    let start = Instant::now();
+    let mut schedule = PollSchedule::new(Duration::from_secs(5));
+    schedule.set_wanted([secrets("shop", 1)].into(), start);
+    let object = schedule.take_ready().remove(0);
+
+    schedule.notify(&object, Notice::Changed);
+    schedule.finish(&object, version(0), start);
+    schedule.start_rounds(start + Duration::from_secs(1));
+    assert_eq!(schedule.take_ready(), [object]);
+}
 
 fn secret(namespace: &str, number: usize) -> ObjectKey {
     ObjectKey::namespaced(Kind::Secret, namespace, format!("s{number:04}"))
@@ -42,8 +102,8 @@ fn a_namespace_with_many_slow_references_does_not_delay_another() {
 
     // No read of the large namespace ever ends.
     for second in 1..=3 {
-        schedule.finish(&secret("shop", 0));
         let now = start + Duration::from_secs(second);
+        schedule.finish(&secret("shop", 0), version(second), now);
         assert_eq!(
             schedule.start_rounds(now),
             Some(now + Duration::from_secs(1))
