@@ -120,6 +120,7 @@ impl Pod {
 pub(crate) struct PodSpec {
     pub(crate) node_name: String,
     pub(crate) host_network: bool,
+    pub(crate) image_pull_secrets: Vec<Reference>,
     pub(crate) init_containers: Vec<Container>,
     pub(crate) containers: Vec<Container>,
     pub(crate) volumes: Vec<Volume>,
@@ -204,11 +205,20 @@ pub(crate) struct HostPath {
 pub(crate) type Controller = Object<ControllerSpec, ControllerStatus>;
 
 #[derive(Debug, Default, Deserialize)]
-#[serde(default)]
+#[serde(rename_all = "camelCase", default)]
 pub(crate) struct ControllerSpec {
     pub(crate) replicas: Option<u64>,
+    /// Of a DaemonSet.
+    pub(crate) update_strategy: UpdateStrategy,
     pub(crate) selector: Selector,
     pub(crate) template: Pod,
+}
+
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct UpdateStrategy {
+    #[serde(rename = "type")]
+    pub(crate) kind: String,
 }
 
 #[derive(Debug, Default, Deserialize)]
@@ -220,6 +230,8 @@ pub(crate) struct Selector {
 #[derive(Debug, Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub(crate) struct ControllerStatus {
+    /// Of all templates.
+    pub(crate) replicas: u64,
     pub(crate) ready_replicas: u64,
     pub(crate) desired_number_scheduled: u64,
     pub(crate) updated_number_scheduled: u64,

@@ -10,7 +10,7 @@ use std::time::{Duration, Instant};
 
 use admin_api::test_app::{CONTROL_PORT, CallResult};
 use clap::{Args, Subcommand};
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use self::plan::{Call, Plan};
 use super::check::{self, Finding, Level};
@@ -161,6 +161,7 @@ struct Test<'t> {
 impl Test<'_> {
     fn run(&self) -> Result<Vec<Finding>, Error> {
         let plan = &self.plan;
+        self.copy_pull_secrets();
         self.apply(&plan.objects())?;
         let mut addresses = BTreeMap::new();
         let mut findings = self.until_passed(|| self.pods(&mut addresses));
@@ -188,6 +189,23 @@ impl Test<'_> {
             }
         }
         Ok(findings)
+    }
+
+    /// The pods and the waypoint pull their images with the Secrets of the node agent. They may not need them.
+    fn copy_pull_secrets(&self) {
+        let agent = &self.plan.agents[0];
+        for name in &agent.pull_secrets {
+            let path = format!("{NAMESPACES}/{}/secrets/{name}", agent.namespace);
+            let copied = self.cluster.get::<Value>(&path).and_then(|mut secret| {
+                secret["metadata"] = json!({"namespace": self.plan.namespace, "name": name});
+                self.apply(&[secret])
+            });
+            if let Err(error) = copied {
+                note(format_args!(
+                    "the pull Secret {name} is not copied: {error}"
+                ));
+            }
+        }
     }
 
     fn apply(&self, objects: &[Value]) -> Result<(), Error> {

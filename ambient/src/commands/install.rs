@@ -9,6 +9,7 @@ mod capacity;
 mod crds;
 mod discovery;
 mod disruption;
+mod gateways;
 mod guards;
 mod objects;
 mod plan;
@@ -26,6 +27,7 @@ use std::time::Duration;
 use chart::{NAMESPACE, VERSION};
 use clap::{Args, ValueEnum};
 
+use self::gateways::Gateways;
 use self::plan::Plan;
 use self::record::Record;
 use self::values::ValueArgs;
@@ -199,6 +201,10 @@ fn execute(arguments: &Arguments, plan: &Plan) -> CommandResult {
         }
     }
 
+    let is_awaited = plan.is_upgrade && !arguments.no_wait;
+    let gateways = is_awaited
+        .then(|| Gateways::read(cluster, plan))
+        .transpose()?;
     apply(cluster, plan, *timeout)?;
     if arguments.no_wait {
         return Ok((
@@ -208,7 +214,7 @@ fn execute(arguments: &Arguments, plan: &Plan) -> CommandResult {
             ExitCode::SUCCESS,
         ));
     }
-    verify(arguments, plan)
+    verify(arguments, plan, gateways.as_ref())
 }
 
 fn apply(cluster: &Cluster, plan: &Plan, timeout: Duration) -> Result<(), Error> {
@@ -233,9 +239,14 @@ fn apply(cluster: &Cluster, plan: &Plan, timeout: Duration) -> Result<(), Error>
     plan.record.write(cluster)
 }
 
-fn verify(arguments: &Arguments, plan: &Plan) -> CommandResult {
+fn verify(arguments: &Arguments, plan: &Plan, gateways: Option<&Gateways>) -> CommandResult {
     const RETRY: &str = "The objects are applied. `ambient check` has more details, and `ambient upgrade` tries again.";
-    let findings = rollout::wait(&arguments.cluster, &plan.objects, arguments.timeout);
+    let mut findings = rollout::wait(&arguments.cluster, &plan.objects, arguments.timeout);
+    if let Some(gateways) = gateways.filter(|_| check::is_healthy(&findings)) {
+        findings = gateways
+            .wait(&arguments.cluster, plan, arguments.timeout)
+            .inspect_err(|_| note(RETRY))?;
+    }
     if !check::is_healthy(&findings) {
         return Ok(failure(&findings, RETRY));
     }
@@ -257,12 +268,12 @@ fn verify(arguments: &Arguments, plan: &Plan) -> CommandResult {
         text = check::table(&findings) + "\n";
     }
     let next = if plan.is_upgrade {
-        "The control plane replaces outdated waypoints and gateways."
+        ""
     } else {
-        "To add a namespace:\n  kubectl label namespace NAMESPACE istio.io/dataplane-mode=ambient"
+        " To add a namespace:\n  kubectl label namespace NAMESPACE istio.io/dataplane-mode=ambient"
     };
     Ok((
-        format!("{text}Culvert {VERSION} is ready. {next}\n"),
+        format!("{text}Culvert {VERSION} is ready.{next}\n"),
         ExitCode::SUCCESS,
     ))
 }

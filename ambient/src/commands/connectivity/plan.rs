@@ -9,6 +9,7 @@ use serde_json::{Value, json};
 
 use crate::client::ztunnels::Pod;
 use crate::commands::waypoint::gateway::{self, DATAPLANE_MODE, USE_WAYPOINT};
+use crate::json::extended;
 use crate::mesh_config::discoverable;
 
 /// The service account, label and Service of the pods that may call each other.
@@ -81,11 +82,19 @@ impl Plan<'_> {
         let mut objects = vec![
             account(MEMBER),
             account(STRANGER),
-            self.policy(MEMBER, &json!({"selector": {"matchLabels": {"app": MEMBER}}, "rules": [{"from": [{"source": {"principals": principals}}]}]})),
             self.service(MEMBER, "none"),
             self.pod(STRANGER, STRANGER, last, &json!({"app": STRANGER})),
             self.pod(UNMESHED, MEMBER, last, &json!({DATAPLANE_MODE: "none"})),
         ];
+        let members = json!({"selector": {"matchLabels": {"app": MEMBER}}});
+        objects.splice(
+            0..0,
+            self.policies(
+                MEMBER,
+                &members,
+                &json!({"from": [{"source": {"notPrincipals": principals}}]}),
+            ),
+        );
         objects.extend(self.agents.iter().enumerate().map(|(index, agent)| {
             self.pod(&member(index), MEMBER, agent, &json!({"app": MEMBER}))
         }));
@@ -156,13 +165,17 @@ impl Plan<'_> {
             "apiVersion": "gateway.networking.k8s.io/v1", "kind": "HTTPRoute", "metadata": {"namespace": self.namespace, "name": ROUTED},
             "spec": {"parentRefs": service, "rules": [{"filters": [filter], "backendRefs": [{"name": ROUTED, "port": 80}]}]},
         });
-        let policy = self.policy(ROUTED, &json!({"targetRefs": service, "rules": [{"to": [{"operation": {"paths": [PATHS[0]]}}]}]}));
-        vec![
+        let mut objects = vec![
             gateway::object(self.namespace, WAYPOINT, None, self.revision),
             self.service(ROUTED, WAYPOINT),
             route,
-            policy,
-        ]
+        ];
+        objects.extend(self.policies(
+            ROUTED,
+            &json!({"targetRefs": service}),
+            &json!({"to": [{"operation": {"paths": [PATHS[1]]}}]}),
+        ));
+        objects
     }
 
     pub(super) fn waypoint_calls(&self) -> [Call; 2] {
@@ -182,8 +195,15 @@ impl Plan<'_> {
         ]
     }
 
-    fn policy(&self, name: &str, spec: &Value) -> Value {
-        json!({"apiVersion": "security.istio.io/v1", "kind": "AuthorizationPolicy", "metadata": {"namespace": self.namespace, "name": name}, "spec": spec})
+    /// Denies what the rule matches and allows the rest, whatever ALLOW policies the whole mesh has.
+    fn policies(&self, name: &str, target: &Value, denied: &Value) -> [Value; 2] {
+        [("ALLOW", &json!({})), ("DENY", denied)].map(|(action, rule)| {
+            json!({
+                "apiVersion": "security.istio.io/v1", "kind": "AuthorizationPolicy",
+                "metadata": {"namespace": self.namespace, "name": format!("{name}-{}", action.to_lowercase())},
+                "spec": extended(target.clone(), json!({"action": action, "rules": [rule]})),
+            })
+        })
     }
 
     fn service(&self, name: &str, waypoint: &str) -> Value {
@@ -207,6 +227,7 @@ impl Plan<'_> {
             "apiVersion": "v1", "kind": "Pod", "metadata": {"namespace": self.namespace, "name": name, "labels": labels},
             "spec": {
                 "nodeName": agent.node, "tolerations": [{"operator": "Exists"}],
+                "imagePullSecrets": Vec::from_iter(agent.pull_secrets.iter().map(|name| json!({"name": name}))),
                 "serviceAccountName": account, "automountServiceAccountToken": false,
                 "terminationGracePeriodSeconds": 1, "activeDeadlineSeconds": 86_400,
                 "securityContext": {"runAsNonRoot": true, "runAsUser": 65532, "seccompProfile": {"type": "RuntimeDefault"}},

@@ -25,7 +25,7 @@ pub(super) struct Id {
     api_version: String,
     pub(super) kind: String,
     /// Empty for a cluster-scoped kind.
-    namespace: String,
+    pub(super) namespace: String,
     pub(super) name: String,
 }
 

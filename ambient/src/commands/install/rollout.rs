@@ -3,7 +3,6 @@
 
 use std::time::{Duration, Instant};
 
-use chart::NAMESPACE;
 use serde::Deserialize;
 use serde_json::Value;
 
@@ -30,7 +29,8 @@ struct Event {
 impl Rollout {
     pub(super) fn read(cluster: &Cluster, id: &Id) -> Result<Self, Error> {
         let controller: Controller = cluster.get(&format!(
-            "/apis/apps/v1/namespaces/{NAMESPACE}/{}s/{}",
+            "/apis/apps/v1/namespaces/{}/{}s/{}",
+            id.namespace,
             id.kind.to_lowercase(),
             id.name
         ))?;
@@ -38,7 +38,8 @@ impl Rollout {
         let selector =
             Vec::from_iter(labels.map(|(key, value)| format!("{key}%3D{value}"))).join(",");
         let mut pods: Vec<Pod> = cluster.items(&format!(
-            "{NAMESPACES}/{NAMESPACE}/pods?labelSelector={selector}"
+            "{NAMESPACES}/{}/pods?labelSelector={selector}",
+            id.namespace
         ))?;
         pods.retain(|pod| !pod.has_ended());
         Ok(Self { controller, pods })
@@ -58,6 +59,11 @@ impl Rollout {
         self.controller.status.observed_generation >= self.controller.metadata.generation
     }
 
+    /// Whether the DaemonSet leaves it to the operator to replace its pods.
+    fn is_on_delete(&self) -> bool {
+        self.controller.spec.update_strategy.kind == "OnDelete"
+    }
+
     /// An old ztunnel still holds connections, so its pod must be gone too.
     pub(super) fn is_complete(&self) -> bool {
         let status = &self.controller.status;
@@ -67,16 +73,17 @@ impl Rollout {
             .replicas
             .unwrap_or(status.desired_number_scheduled);
         self.is_observed()
-            && status.updated() == desired
+            && (status.updated() == desired || self.is_on_delete())
             && self.pods.len() as u64 == desired
             && self.pods.iter().all(is_settled)
     }
 
     /// At least one failure.
     pub(super) fn failures(&self, cluster: &Cluster, category: &str) -> Vec<Finding> {
+        let namespace = &self.controller.metadata.namespace;
         let last_warning = |uid: &str| {
             let path = format!(
-                "{NAMESPACES}/{NAMESPACE}/events?fieldSelector=type%3DWarning,involvedObject.uid%3D{uid}"
+                "{NAMESPACES}/{namespace}/events?fieldSelector=type%3DWarning,involvedObject.uid%3D{uid}"
             );
             Some(cluster.items::<Event>(&path).ok()?.pop()?.message)
         };
@@ -109,7 +116,7 @@ impl Rollout {
         );
         if messages.is_empty() {
             let cause = last_warning(&self.controller.metadata.uid)
-                .unwrap_or_else(|| format!("see the events of {NAMESPACE}"));
+                .unwrap_or_else(|| format!("see the events of {namespace}"));
             messages.push(format!("some pods are missing or out of date: {cause}"));
         }
         messages
@@ -153,7 +160,16 @@ pub(super) fn wait(cluster: &Cluster, objects: &[Value], mut timeout: Duration) 
     for id in objects.iter().map(Id::of).filter(Id::is_workload) {
         note(format_args!("waiting for {id}"));
         match watch(cluster, &id, timeout, Rollout::is_complete) {
-            Ok(rollout) if rollout.is_complete() => continue,
+            Ok(rollout) if rollout.is_complete() => {
+                let outdated =
+                    (rollout.pods.len() as u64).saturating_sub(rollout.controller.status.updated());
+                if outdated > 0 {
+                    note(format_args!(
+                        "{id} has the strategy OnDelete: {outdated} pods keep their version until you delete them"
+                    ));
+                }
+                continue;
+            }
             Ok(rollout) => findings.extend(rollout.failures(cluster, &id.to_string())),
             Err(error) => findings.push(Finding::new(
                 &id.to_string(),
