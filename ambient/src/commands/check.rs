@@ -186,8 +186,9 @@ fn recent_failures(
         let from = details.caller.clone().unwrap_or_else(|| src.to_string());
         let to = details.service.clone().unwrap_or_else(|| dst.to_string());
         let message = format!(
-            "{} connections {outcome} in the last {RECENT_MINUTES} minutes, the last from {from} to {to}: {reason}",
-            all.len()
+            "{} connections {outcome} in the last {RECENT_MINUTES} minutes, the last from {from} to {to}: {}",
+            all.len(),
+            details.cause.describe(reason)
         );
         Some(Finding::new(category, level, message))
     };

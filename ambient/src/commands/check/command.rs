@@ -132,6 +132,7 @@ fn check_mesh_pods(ztunnels: &Ztunnels, scope: &Scope) -> Vec<Finding> {
             .chain(&pods.agents)
             .chain(&pods.ztunnels),
     );
+    findings.extend(nodes::placement(&pods));
     // The preflight reads the node through the DaemonSet's mounts.
     pods.agents.retain(|agent| !agent.is_bare);
     let preflights = ztunnels.exec_each(&pods.agents, &nodes::PREFLIGHT);

@@ -80,10 +80,14 @@ pub(crate) fn configuration(replicas: &[QueryResult<Problems>], scope: &Scope) -
         .into_iter()
         .filter(|found| !found.is_info() && scope.contains(found.namespace()))
     {
-        let message = found.to_string();
+        // A mistake in an object concerns only its owner.
+        let (level, message) = match &found.node {
+            Some(node) => (Level::Failure, format!("{found} (node {node})")),
+            None => (Level::Warning, found.to_string()),
+        };
         findings.push(Finding {
             details: Some(found).filter(|found| !found.code.is_empty()),
-            ..finding(Level::Warning, message)
+            ..finding(level, message)
         });
     }
     if findings.is_empty() {
@@ -240,6 +244,19 @@ mod tests {
             output,
             "configuration\n  warn  s\n  warn  client c: r\n  \
              warn  Secret a/k has been unreadable for 9 s, and proxies keep what they have of it: e\n  warn  Service a/b: p\n"
+        );
+    }
+
+    #[test]
+    fn only_a_nodes_fault_fails_the_configuration_check() {
+        let problems = json!({"findings": [
+            {"object": "Pod a/b", "code": "Unprotected", "severity": "warning", "node": "n"},
+            {"object": "HTTPRoute a/b", "code": "InvalidField", "severity": "error"},
+        ]});
+        let findings = configuration(&[response(problems)], &Scope::default());
+        assert_eq!(
+            Vec::from_iter(findings.iter().map(|finding| finding.level)),
+            [Level::Failure, Level::Warning]
         );
     }
 

@@ -9,6 +9,9 @@ use crate::commands::waypoint::gateway;
 use crate::kubernetes::{Controller, Gateway, Metadata};
 
 const INGRESS_CLASS: &str = "istio";
+const WAYPOINT_DEPLOYMENTS: &str =
+    "/apis/apps/v1/deployments?labelSelector=gateway.istio.io/managed%3Distio.io-mesh-controller";
+const MAX_NAMED_WAYPOINTS: usize = 5;
 
 /// What `scripts/cluster` puts into the tag of unoptimized images.
 const EVALUATION_TAG: &str = "-evaluation.";
@@ -93,7 +96,15 @@ impl Component {
         Ok(match self.kind {
             Kind::Deployment => deployment(self.category, &cluster.get(&self.path)?),
             Kind::DaemonSet => daemon_set(self.category, &cluster.get(&self.path)?),
-            Kind::Gateways => gateways(self.category, &cluster.items(&self.path)?),
+            Kind::Gateways => {
+                let mut findings = gateways(self.category, &cluster.items(&self.path)?);
+                let single = single_pods(
+                    self.category,
+                    &cluster.items(WAYPOINT_DEPLOYMENTS).unwrap_or_default(),
+                );
+                findings.splice(0..0, single);
+                findings
+            }
         })
     }
 
@@ -150,7 +161,13 @@ fn daemon_set(category: &str, object: &Controller) -> Vec<Finding> {
     let desired = object.status.desired_number_scheduled;
     let ready = object.status.number_ready;
     let message = format!("ready on {ready} of {desired} nodes ({})", images(object));
-    let mut findings = vec![Finding::new(category, readiness(ready, desired), message)];
+    // No other node's pod can stand in for a missing one.
+    let level = if ready < desired {
+        Level::Failure
+    } else {
+        readiness(ready, desired)
+    };
+    let mut findings = vec![Finding::new(category, level, message)];
 
     let updated = object.status.updated_number_scheduled;
     if updated < desired {
@@ -185,6 +202,24 @@ fn gateways(category: &str, list: &[Gateway]) -> Vec<Finding> {
     let is_ingress = |object: &&Gateway| object.spec.gateway_class_name == INGRESS_CLASS;
     findings.extend(list.iter().filter(is_ingress).map(ingress_gateway));
     findings
+}
+
+/// One warning for all waypoints that have a single pod.
+fn single_pods(category: &str, deployments: &[Controller]) -> Option<Finding> {
+    let single = deployments
+        .iter()
+        .filter(|deployment| deployment.spec.replicas.unwrap_or(1) == 1);
+    let mut names = Vec::from_iter(single.map(|deployment| deployment.metadata.full_name()));
+    if names.len() > MAX_NAMED_WAYPOINTS {
+        let omitted = names.split_off(MAX_NAMED_WAYPOINTS).len();
+        names.push(format!("and {omitted} more"));
+    }
+
+    let message = format!(
+        "a single pod serves {}, so calls fail while it moves; the chart value gatewayClasses.istio-waypoint.deployment.spec.replicas=2 changes that for all",
+        names.join(", ")
+    );
+    (!names.is_empty()).then(|| Finding::new(category, Level::Warning, message))
 }
 
 fn ingress_gateway(object: &Gateway) -> Finding {
@@ -252,7 +287,7 @@ mod tests {
         };
         let (all_ready, some_ready, none_ready) = (
             (Level::Ok, "ready on 3 of 3 nodes (i:1)"),
-            (Level::Warning, "ready on 2 of 3 nodes (i:1)"),
+            (Level::Failure, "ready on 2 of 3 nodes (i:1)"),
             (Level::Failure, "ready on 0 of 3 nodes (i:1)"),
         );
         check("ztunnels", Ok(daemon_set(3, 3)), &[all_ready]);
@@ -290,6 +325,23 @@ mod tests {
             [Level::Ok, Level::Warning]
         );
         assert_eq!(levels("r-evaluation.test/i:1.0.0-1a"), [Level::Ok]);
+    }
+
+    #[test]
+    fn only_a_waypoint_with_a_single_pod_gets_a_warning() {
+        let deployment = |name, replicas| {
+            typed(
+                json!({"metadata": {"namespace": "shop", "name": name}, "spec": {"replicas": replicas}}),
+            )
+        };
+        assert_eq!(single_pods("", &[deployment("a", 2)]), None);
+        let warning = single_pods("", &[deployment("a", 2), deployment("b", 1)]).unwrap();
+        assert!(
+            warning
+                .message
+                .starts_with("a single pod serves shop/b, so"),
+            "{warning:?}"
+        );
     }
 
     #[test]

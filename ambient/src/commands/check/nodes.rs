@@ -1,12 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Node checks: each node's preflight report, and version skew among the mesh's pods. No I/O.
+//! Node checks: each node's preflight report, where the mesh's pods run, and version skew among them. No I/O.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 
 use admin_api::preflight::Report;
 
 use super::{Finding, Level};
-use crate::client::ztunnels::{Pod, QueryResult};
+use crate::client::ztunnels::{MeshPods, Pod, QueryResult};
 
 /// The command to run in a node agent's pod.
 pub(crate) const PREFLIGHT: [&str; 5] = [
@@ -38,6 +38,44 @@ pub(crate) fn preflight(QueryResult { target, result }: &QueryResult<Report>) ->
         finding(entry.level, message)
     });
     findings.collect()
+}
+
+/// Names the nodes whose agent or ztunnel is not ready, and warns of control plane replicas that share their node.
+pub(crate) fn placement(pods: &MeshPods) -> Vec<Finding> {
+    let mut findings = Vec::new();
+    for (component, pods, effect) in [
+        ("node agent", &pods.agents, "pods cannot start there"),
+        (
+            "ztunnel",
+            &pods.ztunnels,
+            "the mesh's pods there have no connections",
+        ),
+    ] {
+        // During an upgrade, a node has an old pod that is ready and a new one that is not.
+        let unready = &nodes_of(pods.iter()) - &nodes_of(pods.iter().filter(|pod| pod.is_ready));
+        findings.extend(unready.iter().map(|node| {
+            let message = format!("the {component} on {node} is not ready, so {effect}");
+            Finding::new("nodes", Level::Failure, message)
+        }));
+    }
+
+    let used = Vec::from_iter(nodes_of(pods.replicas.iter()));
+    if let [node] = used[..]
+        && pods.replicas.iter().filter(|pod| pod.node == node).count() > 1
+        && nodes_of(pods.agents.iter()).len() > 1
+    {
+        let message = format!(
+            "all control plane replicas run on {node}; delete one of their pods, so that it moves to another node"
+        );
+        findings.push(Finding::new("nodes", Level::Warning, message));
+    }
+    findings
+}
+
+fn nodes_of<'p>(pods: impl Iterator<Item = &'p Pod>) -> BTreeSet<&'p str> {
+    pods.map(|pod| &*pod.node)
+        .filter(|node| !node.is_empty())
+        .collect()
 }
 
 /// Compares image tags. An image referenced only by digest is skipped.
@@ -80,6 +118,39 @@ mod tests {
         let expected = "preflight a\n  ok    DNS: fine\n  FAIL  Cilium: renames; change: x=false\n";
         assert_eq!(table(&preflight(&response(report))), expected);
         assert_eq!(preflight(&no_response())[0].level, Level::Warning);
+    }
+
+    /// An upper-case node has a pod that is not ready.
+    fn placed(replicas: &str, agents: &str, ztunnels: &str) -> String {
+        let pods = |nodes: &str| {
+            Vec::from_iter(nodes.chars().map(|node| Pod {
+                node: node.to_lowercase().to_string(),
+                is_ready: node.is_lowercase(),
+                ..Pod::default()
+            }))
+        };
+        table(&placement(&MeshPods {
+            replicas: pods(replicas),
+            agents: pods(agents),
+            ztunnels: pods(ztunnels),
+        }))
+    }
+
+    #[test]
+    fn a_node_without_a_ready_pod_of_a_component_fails() {
+        assert_eq!(placed("ab", "ab", "aAb"), "");
+        assert_eq!(
+            placed("ab", "aB", "ab"),
+            "nodes\n  FAIL  the node agent on b is not ready, so pods cannot start there\n"
+        );
+        assert!(placed("ab", "ab", "Ab").contains("FAIL  the ztunnel on a "));
+    }
+
+    #[test]
+    fn replicas_on_one_of_several_nodes_are_a_warning() {
+        assert!(placed("aa", "ab", "ab").contains("warn  all control plane replicas run on a;"));
+        assert_eq!(placed("aa", "a", "a"), "");
+        assert_eq!(placed("a", "ab", "ab"), "");
     }
 
     #[test]
