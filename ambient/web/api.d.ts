@@ -195,6 +195,8 @@ export interface Denial {
   allowPolicies: string[] | null;
   /** The proxy's own words. */
   reason: string;
+  /** The reason in terms of the user's own objects. */
+  description: string;
 }
 
 /** GET /api/denials: newest first, at most 200. */

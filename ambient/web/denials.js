@@ -64,10 +64,10 @@ function peer({ namespace, name, kind, address }) {
 }
 
 /** @param {Denial} denial */
-function decision({ policy, rule, allowPolicies, reason }) {
-  if (policy) return [html("strong", {}, rule === null ? policy : `${policy}, rule ${rule}`), html("small", {}, reason)];
-  if (allowPolicies) return [html("strong", {}, "No ALLOW rule matched"), html("small", {}, allowPolicies.join(", ") || reason)];
-  return reason;
+function decision({ policy, rule, allowPolicies, description }) {
+  if (policy) return [html("strong", {}, rule === null ? policy : `${policy}, rule ${rule}`), html("small", {}, description)];
+  if (allowPolicies) return [html("strong", {}, "No ALLOW rule matched"), html("small", {}, allowPolicies.join(", ") || description)];
+  return description;
 }
 
 /** @param {Denial} denial */

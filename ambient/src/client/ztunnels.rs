@@ -289,6 +289,7 @@ pub(crate) struct Pod {
     pub(crate) name: String,
     pub(crate) phase: String,
     pub(crate) image: String,
+    pub(crate) pull_secrets: Vec<String>,
     pub(crate) is_terminating: bool,
     pub(crate) is_ready: bool,
     /// No Deployment or DaemonSet owns it.
@@ -324,6 +325,12 @@ fn pods(list: &[kubernetes::Pod], node: Option<&str>) -> Vec<Pod> {
         name: pod.metadata.name.clone(),
         phase: pod.status.phase.clone(),
         image: (pod.spec.containers.first()).map_or_else(String::new, |main| main.image.clone()),
+        pull_secrets: pod
+            .spec
+            .image_pull_secrets
+            .iter()
+            .map(|secret| secret.name.clone())
+            .collect(),
         is_terminating: pod.metadata.deletion_timestamp.is_some(),
         is_ready: pod.is_ready(),
         is_bare: pod.metadata.owner_references.is_empty(),

@@ -2,15 +2,18 @@
 //! `ambient explain`: follows a hypothetical call through the mesh. The proxies make the decisions.
 //!
 //! [`ends`] reads the source and the destination, and [`start`] finds the first proxy. [`walk`] passes the call from one proxy to
-//! the next, and a [`site`] reaches those of one cluster. [`path`] and [`report`] are pure, and make the verdict and the output.
+//! the next, and a [`site`] reaches those of one cluster. [`exposed`] and [`network_policies`] add what only the cluster knows
+//! about a hop. [`path`] and [`report`] are pure, and make the verdict and the output.
 //! [`findings`], [`excerpts`] and [`remarks`] add what the cluster has on the objects that the call has [`touched`].
 
 mod ends;
 mod excerpts;
+mod exposed;
 mod findings;
 mod hints;
 mod legacy;
 mod membership;
+mod network_policies;
 mod path;
 mod remarks;
 mod report;
@@ -129,6 +132,14 @@ pub(crate) fn evaluate(question: &Question, proxies: &Proxies) -> Result<Explana
         &ends,
         ztunnels.uses_cluster().then_some(&ztunnels.cluster),
     );
+    if options.addresses.has_istiod(ztunnels) {
+        network_policies::mark_blocked(&mut explanation, ends.payload.protocol, |path| {
+            options
+                .addresses
+                .query_istiod(ztunnels, AdminRequest::Get(path))
+        });
+        explanation.sort_paths();
+    }
     if ztunnels.uses_cluster() {
         excerpts::add(&mut explanation, &ends, ztunnels);
         explanation
@@ -150,5 +161,6 @@ pub(crate) fn evaluate(question: &Question, proxies: &Proxies) -> Result<Explana
         }
     }
     findings::mark_unchecked(&mut explanation);
+    explanation.sort_paths();
     Ok(explanation)
 }

@@ -184,15 +184,7 @@ impl Api {
         let mut unread = mesh.unread.clone();
         let proxies = Vec::from_iter(&mesh.proxies);
         let reports = reports(&proxies, |entry| read_report(&entry.proxy), &mut unread);
-        let l7 = match reports.iter().any(denials::needs_l7_config) {
-            true => source.l7_config(),
-            false => Ok(Arc::default()),
-        };
-        let l7 = l7.unwrap_or_else(|error| {
-            unread.push(error);
-            Arc::default()
-        });
-        let denials = denials::list(&reports, &mesh.topology, &l7);
+        let denials = denials::list(&reports, &mesh.topology);
         Ok(body(
             &json!({"denials": denials, "unread": unread, "readAt": unix_milliseconds()}),
         ))

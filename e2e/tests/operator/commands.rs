@@ -235,6 +235,68 @@ fn explain_names_the_ports_of_a_pod_that_does_not_listen() -> Result<()> {
     .map(drop)
 }
 
+/// The namespace `fenced` has a client, and a server behind a NodePort and a hostPort.
+const FENCED: &str = "---
+{apiVersion: v1, kind: Namespace, metadata: {name: fenced, labels: {istio.io/dataplane-mode: ambient}}}
+---
+{apiVersion: security.istio.io/v1, kind: PeerAuthentication, metadata: {name: mutual, namespace: fenced}, spec: {mtls: {mode: STRICT}}}
+---
+{apiVersion: v1, kind: Service, metadata: {name: server, namespace: fenced},
+ spec: {type: NodePort, selector: {app: server}, ports: [{name: http, port: 80, targetPort: 8080, nodePort: 30080}]}}
+---
+{apiVersion: v1, kind: Pod, metadata: {name: server, namespace: fenced, labels: {app: server}},
+ spec: {nodeName: node-a, containers: [{name: app, image: culvert/app, ports: [{containerPort: 8080, hostPort: 8088}]}]}}
+---
+{apiVersion: v1, kind: Pod, metadata: {name: client, namespace: fenced, labels: {app: client}},
+ spec: {nodeName: node-b, containers: [{name: app, image: culvert/app}]}}
+---
+{apiVersion: networking.k8s.io/v1, kind: NetworkPolicy, metadata: {name: fence, namespace: fenced},
+ spec: {podSelector: {matchLabels: {app: client}}, policyTypes: [Egress], egress: [{ports: [{port: 8080}, {port: 53, protocol: UDP}]}]}}";
+
+#[test]
+fn explain_names_the_peer_authentication_behind_each_address_of_a_pod() -> Result<()> {
+    lab().apply(FENCED)?;
+    let node = Node::A.uplink().v4;
+    for destination in [
+        format!("{node}:30080"),
+        format!("{node}:8088"),
+        "http://server.fenced.svc/".to_owned(),
+    ] {
+        let output = expect(
+            &format!("explain 10.77.0.100 {destination}"),
+            1,
+            &["NOT ALLOWED: denied by the mode STRICT of PeerAuthentication fenced/mutual"],
+        )?;
+        ensure!(!output.contains("istio_converted"), "{output}");
+    }
+    Ok(())
+}
+
+#[test]
+fn explain_names_the_network_policy_that_blocks_a_tunnel() -> Result<()> {
+    lab().apply(FENCED)?;
+    expect(
+        "explain fenced/client http://server/",
+        2,
+        &["NetworkPolicy fenced/fence", "15008"],
+    )
+    .map(drop)
+}
+
+#[test]
+fn the_access_log_has_the_reason_of_a_denial_as_a_code() -> Result<()> {
+    lab().apply(FENCED)?;
+    eventually("the denial is logged", HANG_TIMEOUT, || {
+        status_of(lab(), "outside/legacy", &["http://server.fenced/"])?;
+        let log = lab().log("node-a/ztunnel")?;
+        let has_reason = |line: &str| {
+            line.contains("PlaintextRefused") && line.contains("PeerAuthentication fenced/mutual")
+        };
+        ensure!(log.lines().any(has_reason), "no line has the reason");
+        Ok(())
+    })
+}
+
 #[test]
 fn a_misspelt_name_is_an_error_in_every_command() -> Result<()> {
     for (line, name) in [

@@ -101,10 +101,9 @@ impl Ends {
         })
     }
 
-    /// The error for a name that ztunnel does not know, with a similar name if there is one.
-    pub(super) fn unknown_name(&self, message: &str, proxies: &Proxies) -> Error {
-        let text = match (&self.source, &self.host.split('.').collect::<Vec<_>>()[..]) {
-            (Source::Workload(source), _) if message.starts_with("source") => source.clone(),
+    /// The error for a destination that ztunnel does not know, with a ServiceEntry or a similar name if there is one.
+    pub(super) fn unknown_destination(&self, message: &str, proxies: &Proxies) -> Error {
+        let name = match (&self.source, &self.host.split('.').collect::<Vec<_>>()[..]) {
             _ if self.host.contains('/') => self.host.clone(),
             (Source::Workload(source), [name]) => format!(
                 "svc/{}/{name}",
@@ -115,22 +114,23 @@ impl Ends {
             }
             _ => String::new(),
         };
-        let resource = text.parse().ok().filter(|_| message.contains("no such"));
-        let error = resource.and_then(|resource| Names::read(proxies).check(&resource).err());
-        let hint = error
-            .as_ref()
-            .and_then(|error| Some(&error.cause[error.cause.find("; did you mean")?..]));
-        let is_host = proxies.uses_cluster()
-            && message.starts_with("destination")
-            && message.contains("no such");
-        let entry = is_host
-            .then(|| super::excerpts::entry_for(&self.host, &proxies.ztunnels))
-            .flatten();
-        Error::new(
-            INPUT,
-            format_args!("{message}{}", entry.as_deref().or(hint).unwrap_or_default()),
-        )
+        let entry = proxies
+            .uses_cluster()
+            .then(|| super::excerpts::entry_for(&self.host, &proxies.ztunnels));
+        let hint = entry.flatten().or_else(|| similar_name(&name, proxies));
+        Error::new(INPUT, format_args!("{message}{}", hint.unwrap_or_default()))
     }
+}
+
+pub(super) fn unknown_source(source: &str, message: &str, proxies: &Proxies) -> Error {
+    let hint = similar_name(source, proxies);
+    Error::new(INPUT, format_args!("{message}{}", hint.unwrap_or_default()))
+}
+
+/// The end of an error.
+fn similar_name(name: &str, proxies: &Proxies) -> Option<String> {
+    let error = Names::read(proxies).check(&name.parse().ok()?).err()?;
+    Some(error.cause[error.cause.find("; did you mean")?..].to_owned())
 }
 
 /// Text that names no object of the mesh is kept: it may be a UID, or NAMESPACE/POD in a namespace with the name of a kind.

@@ -5,6 +5,7 @@
 
 use std::collections::BTreeSet;
 
+use admin_api::cause::Code;
 use admin_api::explain::Payload;
 use admin_api::ztunnel::HopTarget;
 use base64::Engine as _;
@@ -93,10 +94,9 @@ pub(super) fn add(explanation: &mut Explanation, ends: &Ends, ztunnels: &Ztunnel
             .collect(),
     };
     let touched = &selection.touched;
-    let plaintext = hops.clone().find(|hop| {
+    let has_plaintext = hops.clone().any(|hop| {
         hop.client_identity.is_none() && hop.server.as_ref().is_some_and(|server| server.in_mesh)
     });
-    let has_plaintext = plaintext.is_some();
 
     let mut lists = BTreeSet::new();
     for (kind, name) in touched
@@ -104,15 +104,15 @@ pub(super) fn add(explanation: &mut Explanation, ends: &Ends, ztunnels: &Ztunnel
         .iter()
         .filter_map(|object| object.split_once(' '))
     {
-        let kind =
-            Kind::from_name(kind).filter(|kind| !matches!(kind, Kind::Pod | Kind::Namespace));
+        // A PeerAuthentication says nothing about a tunnel.
+        let kind = Kind::from_name(kind).filter(|kind| match kind {
+            Kind::Pod | Kind::Namespace => false,
+            Kind::PeerAuthentication => has_plaintext,
+            _ => true,
+        });
         lists.extend(kind.map(|kind| (kind, name.split('/').next())));
     }
-    for namespace in touched
-        .namespaces
-        .iter()
-        .chain(has_plaintext.then_some(&ztunnels.system_namespace))
-    {
+    for namespace in &touched.namespaces {
         let kinds = ROUTES
             .into_iter()
             .chain(AT_L7)
@@ -127,7 +127,10 @@ pub(super) fn add(explanation: &mut Explanation, ends: &Ends, ztunnels: &Ztunnel
     let others: &[Kind] = match explanation.verdict() {
         Verdict::Allowed => &[Kind::ServiceEntry, Kind::Service, Kind::AuthorizationPolicy],
         _ if touched.is_unrouted => &[Kind::Gateway, Kind::IstioGateway],
-        _ if explanation.result().contains("endpoints is ready") => {
+        _ if explanation.paths[0]
+            .deciding_step()
+            .fails_with(&Code::NoReadyEndpoint) =>
+        {
             &[Kind::ServiceEntry, Kind::Service, Kind::Pod]
         }
         _ => &[Kind::ServiceEntry, Kind::Service],
@@ -158,34 +161,13 @@ pub(super) fn add(explanation: &mut Explanation, ends: &Ends, ztunnels: &Ztunnel
         touched,
         destination: &explanation.summary.destination,
         payload: &ends.payload,
-        root_namespace: &ztunnels.system_namespace,
         objects: &selected,
     };
-    let mut notes = Vec::from_iter(
+    let notes = Vec::from_iter(
         selected
             .iter()
             .flat_map(|object| call.remarks(object))
             .take(MAX_OBJECTS),
-    );
-    notes.extend(
-        plaintext
-            .filter(|_| listed.iter().all(Result::is_ok))
-            .and_then(|hop| {
-                let pod =
-                    super::membership::find_pod(&ztunnels.cluster, &hop.server.as_ref()?.workload)?;
-                let policies = Vec::from_iter(
-                    selected
-                        .iter()
-                        .copied()
-                        .filter(|object| object.kind() == "PeerAuthentication"),
-                );
-                Some(remarks::on_plaintext(
-                    &policies,
-                    &pod,
-                    hop.address.rsplit(':').next()?,
-                    &ztunnels.system_namespace,
-                ))
-            }),
     );
 
     let doubt = call.doubt();

@@ -7,7 +7,8 @@ use model::finding::Code;
 use super::Explanation;
 use super::touched::Touched;
 
-const MAX_FINDINGS: usize = 10;
+/// Of the objects that are not on the path. Those on it are all listed.
+const MAX_NEARBY_FINDINGS: usize = 10;
 /// An object with one of these may be meant for the call, although it does not apply to it.
 const DETACHED: [Code; 3] = [
     Code::NoMatchingWorkload,
@@ -36,6 +37,7 @@ impl Touched {
             || affected.is_some_and(|affected| {
                 affected.hosts.iter().any(matches)
                     || affected.namespace && self.namespaces.contains(finding.namespace())
+                    || affected.clients && self.client_namespace == finding.namespace()
             })
     }
 
@@ -80,7 +82,8 @@ pub(super) fn related(explanation: &Explanation, problems: &Problems) -> Vec<Fin
     related.extend(
         others
             .into_iter()
-            .filter(|finding| touched.is_nearby(finding, problems)),
+            .filter(|finding| touched.is_nearby(finding, problems))
+            .take(MAX_NEARBY_FINDINGS),
     );
     related.retain(|finding| {
         let is_for_ingress =
@@ -88,12 +91,10 @@ pub(super) fn related(explanation: &Explanation, problems: &Problems) -> Vec<Fin
         touched.has_ingress || !is_for_ingress || touched.objects.contains(&finding.object)
     });
     related.sort_by_key(|finding| !touched.objects.contains(&finding.object));
-    related.truncate(MAX_FINDINGS);
     related
 }
 
-/// No proxy knows whether the CNI enforces a NetworkPolicy that would block a tunnel, or whether an outside server needs the
-/// TLS of a DestinationRule that nothing applies.
+/// No proxy knows whether an outside server needs the TLS of a DestinationRule that nothing applies.
 pub(super) fn mark_unchecked(explanation: &mut Explanation) {
     let unapplied = explanation.findings.iter().find(|finding| {
         finding.code == Code::NoWaypoint.name() && finding.object.starts_with("DestinationRule ")
@@ -110,39 +111,6 @@ pub(super) fn mark_unchecked(explanation: &mut Explanation) {
             finding.object
         ));
     }
-
-    for finding in explanation
-        .findings
-        .iter()
-        .filter(|finding| finding.code == Code::TunnelBlocked.name())
-    {
-        // The message ends with the workload.
-        let workload = format!(
-            "{}/{}-",
-            finding.namespace(),
-            finding.message.rsplit(' ').next().unwrap_or_default()
-        );
-        for step in explanation
-            .paths
-            .iter_mut()
-            .flat_map(|path| &mut path.steps)
-        {
-            if step
-                .hop
-                .as_ref()
-                .is_some_and(|hop| hop.client_identity.is_some())
-                && format!("{}-", step.place()).starts_with(&workload)
-            {
-                step.decision.unchecked.push(format!(
-                    "whether the CNI enforces {}, which blocks the tunnel",
-                    finding.object
-                ));
-            }
-        }
-    }
-    explanation
-        .paths
-        .sort_by_key(|path| (path.is_retried, path.verdict()));
 }
 
 #[cfg(test)]
@@ -157,8 +125,11 @@ mod tests {
     #[test]
     fn only_findings_on_the_path_are_picked() {
         let explanation = explanation(vec![Decision {
-            policies: vec!["shop/no".to_owned()],
-            ..Decision::refusing("")
+            policy_objects: vec![admin_api::cause::ObjectRef::new(
+                "AuthorizationPolicy",
+                "shop/no",
+            )],
+            ..Decision::default()
         }]);
         let host = |host: &str| json!({"hosts": [host]});
         let namespace_wide = || json!({"namespace": true});
@@ -173,6 +144,9 @@ mod tests {
             ("HTTPRoute shop/b", host("cart.shop.svc"), false),
             ("DestinationRule shop/all", host("*.svc"), true),
             ("NetworkPolicy shop/a", namespace_wide(), true),
+            ("ConfigMap istio-system/istio", host("*"), true),
+            ("Sidecar front/a", json!({"clients": true}), true),
+            ("Sidecar bank/a", json!({"clients": true}), false),
             ("NetworkPolicy bank/a", namespace_wide(), false),
         ] {
             let problems =

@@ -3,76 +3,50 @@
 
 use std::collections::BTreeSet;
 
+use admin_api::cause::{Code, ObjectRef};
 use admin_api::explain::Payload;
 use admin_api::ztunnel::HopTarget;
 
 use super::path::{Path, Step, Verdict};
 use super::{Explanation, excerpts};
 
-/// Words in a proxy's reason, and the hint. The first match counts.
-const BY_REASON: [(&[&str], &str); 14] = [
-    (
-        &["endpoints is ready"],
-        "the Service's pods fail their readiness probe, or are starting or terminating",
-    ),
-    (
-        &["Jwt is expired", "Jwt not yet"],
-        "compare the token's exp and nbf with the time",
-    ),
-    (
-        &["http2 error"],
-        "the proxy speaks HTTP/2 to the backend, which may not: correct the name or appProtocol of the Service's port, or the DestinationRule's h2UpgradePolicy",
-    ),
-    (
-        &["not valid for name", "NotValidForName", "subjectAltName"],
-        "the backend's certificate is for another name: correct tls.sni or subjectAltNames in the DestinationRule, or the BackendTLSPolicy's hostname",
-    ),
-    (
-        &["CertificateRequired"],
-        "the backend requires a client certificate: set tls.mode MUTUAL and credentialName in the DestinationRule",
-    ),
-    (
-        &["UnknownIssuer", "CaUsedAsEndEntity", "BadSignature"],
-        "the proxy does not trust the backend's certificate: give it the CA with tls.caCertificates or credentialName in the DestinationRule, or with the BackendTLSPolicy's caCertificateRefs",
-    ),
-    (
-        &["InvalidContentType"],
-        "the backend does not serve TLS on this port: correct the targetPort, or remove tls from the DestinationRule, or the BackendTLSPolicy",
-    ),
-    (
-        &["cannot originate TLS"],
-        "a DestinationRule's credentialName and paths name files: mount the Secret in the proxy's pod",
-    ),
-    (
-        &["route timeout"],
-        "the backend is slower than the timeout of the route's rule, or of one of its tries",
-    ),
-    (
-        &["in-flight requests", "circuit breaker", "pending requests"],
-        "the DestinationRule's connectionPool is too small for the load",
-    ),
-    (
-        &[
-            "connection broke",
-            "invalid HTTP",
-            "connection closed before",
-            "connection error",
-        ],
-        "the backend may not speak the protocol that the name or appProtocol of the Service's port declares; one that serves HTTPS needs a BackendTLSPolicy",
-    ),
-    (
-        &["Jwt issuer", "Audiences in Jwt"],
-        "the token's iss and aud must equal an issuer and one of its audiences in the RequestAuthentication",
-    ),
-    (
-        &["Jwks", "Jwt verification"],
-        "the RequestAuthentication's jwks or jwksUri does not provide the key of this token",
-    ),
-    (
-        &["nothing listens"],
-        "the application must listen on the Service's targetPort, and not only on loopback",
-    ),
-];
+fn for_code(code: &Code) -> Option<&'static str> {
+    Some(match code {
+        Code::NoReadyEndpoint => {
+            "the Service's pods fail their readiness probe, or are starting or terminating"
+        }
+        Code::NotListening => {
+            "the application must listen on the Service's targetPort, and not only on loopback"
+        }
+        Code::TokenOutOfDate => "compare the token's exp and nbf with the time",
+        Code::TokenNotAccepted => {
+            "the token's iss and aud must equal an issuer and one of its audiences in the RequestAuthentication"
+        }
+        Code::TokenNotVerified => {
+            "the RequestAuthentication's jwks or jwksUri does not provide the key of this token"
+        }
+        Code::BackendNameMismatch => {
+            "the backend's certificate is for another name: correct tls.sni or subjectAltNames in the DestinationRule, or the BackendTLSPolicy's hostname"
+        }
+        Code::BackendUntrusted => {
+            "the proxy does not trust the backend's certificate: give it the CA with tls.caCertificates or credentialName in the DestinationRule, or with the BackendTLSPolicy's caCertificateRefs"
+        }
+        Code::BackendNotTls => {
+            "the backend does not serve TLS on this port: correct the targetPort, or remove tls from the DestinationRule, or the BackendTLSPolicy"
+        }
+        Code::BackendTlsSettings => {
+            "a DestinationRule's credentialName and paths name files: mount the Secret in the proxy's pod"
+        }
+        Code::BackendProtocol => {
+            "the backend may not speak the protocol that the name or appProtocol of the Service's port, or the DestinationRule's h2UpgradePolicy, declares; one that serves HTTPS needs a BackendTLSPolicy, and one that requires a client certificate needs tls.mode MUTUAL and credentialName in the DestinationRule"
+        }
+        Code::Timeout => {
+            "the backend is slower than the timeout of the route's rule, or of one of its tries"
+        }
+        Code::Overflow => "the DestinationRule's connectionPool is too small for the load",
+        _ => return None,
+    })
+}
 
 pub(super) fn all(explanation: &Explanation, payload: &Payload) -> Vec<String> {
     let path = &explanation.paths[0];
@@ -105,20 +79,12 @@ pub(super) fn all(explanation: &Explanation, payload: &Payload) -> Vec<String> {
         hints.push(format!("the service's selector or endpoints cover several workloads, which share its calls: {}", Vec::from_iter(pods).join(", ")));
     }
 
-    let causes = [
-        Some(deciding.reason()),
-        deciding
-            .last_failure
-            .clone()
-            .filter(|_| path.verdict() == Verdict::Unknown),
-    ];
-    let matches = |words: &&str| causes.iter().flatten().any(|cause| cause.contains(words));
-    hints.extend(
-        BY_REASON
-            .iter()
-            .find(|(words, _)| words.iter().any(matches))
-            .map(|(_, hint)| hint.to_string()),
-    );
+    let cause = match path.verdict() {
+        Verdict::Unknown => &deciding.last_failure_cause,
+        Verdict::Allowed | Verdict::NotAllowed => &deciding.decision.cause,
+    };
+    hints.extend(for_code(&cause.code).map(str::to_owned));
+    hints.extend(path.steps.iter().find_map(on_plaintext));
 
     let has_authentication = explanation
         .excerpts
@@ -131,4 +97,32 @@ pub(super) fn all(explanation: &Explanation, payload: &Payload) -> Vec<String> {
         hints.push("policies come before a route's CORS settings, and a preflight request has no token: allow the method OPTIONS".to_owned());
     }
     hints
+}
+
+/// Says which PeerAuthentications decide whether a pod of the mesh takes this hop's plaintext.
+fn on_plaintext(step: &Step) -> Option<String> {
+    let hop = step.hop.as_ref()?;
+    if hop.client_identity.is_some()
+        || !hop.server.as_ref()?.in_mesh
+        || step.decision.cause.is_absent()
+    {
+        return None;
+    }
+
+    let objects = step.decision.policy_objects.iter();
+    let deciding = Vec::from_iter(
+        objects
+            .filter(|object| object.kind == "PeerAuthentication")
+            .map(ObjectRef::title),
+    );
+    if deciding.is_empty() {
+        return (!step.fails_with(&Code::PlaintextRefused)).then(|| {
+            "the pod takes plaintext, because no PeerAuthentication with a mode applies to it"
+                .to_owned()
+        });
+    }
+    Some(format!(
+        "plaintext is decided by {}: a narrower policy overrides a wider one, and among equals only the oldest counts",
+        deciding.join(" and ")
+    ))
 }

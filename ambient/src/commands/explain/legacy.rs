@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Explains a call at proxies without `POST /debug/explain`. The client's ztunnel predicts all hops, and a waypoint takes one request.
 
+use admin_api::cause::Cause;
 use admin_api::explain::{Call, Decision, Protocol, Report};
 use admin_api::ztunnel::Explanation;
 
@@ -17,7 +18,7 @@ pub(super) fn departure(predicted: &Explanation) -> Report {
             source_ip: predicted.source_ip,
             ..Call::default()
         }),
-        None => Decision::refusing(&predicted.reason),
+        None => Decision::refusing(Cause::default(), &predicted.reason),
     })
 }
 
@@ -89,7 +90,9 @@ pub(super) fn at_waypoint(
                 source_ip: call.address().map(|own| own.ip()),
                 ..Call::default()
             }),
-            None if decision.allowed && keeps_service => Decision::refusing(&predicted.reason),
+            None if decision.allowed && keeps_service => {
+                Decision::refusing(Cause::default(), &predicted.reason)
+            }
             None => Decision {
                 unchecked: vec![TOO_OLD.to_owned()],
                 ..decision

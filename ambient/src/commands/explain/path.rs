@@ -1,6 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 //! One way that a call can take, and its verdict.
 
+use std::net::IpAddr;
+
+use admin_api::cause::{Cause, Code};
 use admin_api::explain::Decision;
 use admin_api::ztunnel::Hop;
 use serde::Serialize;
@@ -20,10 +23,13 @@ pub(crate) enum Verdict {
 pub(super) struct Step {
     /// How the call has reached the proxy. `None` at the sender's own ztunnel.
     pub(super) hop: Option<Hop>,
+    /// Where the hop starts.
+    pub(super) source_ip: Option<IpAddr>,
     /// Set if the hop enters another cluster.
     pub(super) cluster: Option<String>,
     pub(super) decision: Decision,
     pub(super) last_failure: Option<String>,
+    pub(super) last_failure_cause: Cause,
 }
 
 impl Step {
@@ -37,11 +43,17 @@ impl Step {
         }
     }
 
+    /// As the proxy has written it.
     pub(super) fn reason(&self) -> String {
         match self.verdict() {
             Verdict::Unknown => self.decision.unchecked.join("; "),
             Verdict::Allowed | Verdict::NotAllowed => self.decision.reason.clone(),
         }
+    }
+
+    /// Whether the call ends here for this cause.
+    pub(super) fn fails_with(&self, code: &Code) -> bool {
+        !self.decision.allowed && self.decision.cause.code == *code
     }
 
     /// Where the decision is made.
@@ -72,7 +84,7 @@ impl Path {
         let worst = self.steps.iter().rev().min_by_key(|step| {
             (
                 step.verdict(),
-                !step.decision.reason.starts_with("allowed by"),
+                step.decision.cause.code != Code::AllowedByRule,
             )
         });
         worst.expect("broken invariant: a path has a step")
@@ -137,7 +149,11 @@ mod tests {
             Verdict::Unknown
         );
         assert_eq!(
-            path([Decision::unknown("a plugin"), Decision::refusing("denied")]).verdict(),
+            path([
+                Decision::unknown("a plugin"),
+                Decision::refusing(Code::Denied, "denied")
+            ])
+            .verdict(),
             Verdict::NotAllowed
         );
     }
@@ -155,12 +171,12 @@ mod tests {
         };
         let closed = || Decision {
             is_retried: true,
-            ..Decision::refusing("nothing listens")
+            ..Decision::refusing(Code::NotListening, "nothing listens")
         };
         let mut paths = [
             to("a", closed()),
             to("a", Decision::allowing("")),
-            to("a", Decision::refusing("denied")),
+            to("a", Decision::refusing(Code::Denied, "denied")),
             to("b", closed()),
         ];
         mark_retried(&mut paths);

@@ -5,12 +5,12 @@ mod routes;
 mod security;
 mod services;
 
+use admin_api::cause::ObjectRef;
 use admin_api::explain::Payload;
 use admin_api::ztunnel::HopTarget;
 use kinds::Document;
 use serde::de::DeserializeOwned;
 
-pub(super) use self::security::on_plaintext;
 use super::path::Path;
 use super::touched::Touched;
 use crate::commands::finding::object_name;
@@ -22,7 +22,6 @@ pub(super) struct Call<'c> {
     /// HOST:PORT.
     pub(super) destination: &'c str,
     pub(super) payload: &'c Payload,
-    pub(super) root_namespace: &'c str,
     /// Those that concern the call, and the pods of its namespaces if no endpoint is ready.
     pub(super) objects: &'c [&'c Document],
 }
@@ -88,6 +87,12 @@ impl Call<'_> {
             .find(|(given, _)| given.eq_ignore_ascii_case(name))?;
         Some(value)
     }
+}
+
+fn refers_to(reference: &ObjectRef, object: &Document) -> bool {
+    reference.kind == object.kind()
+        && reference.namespace == object.namespace()
+        && reference.name == object.name()
 }
 
 fn selects(labels: &std::collections::BTreeMap<String, String>, pod: &Document) -> bool {

@@ -1,6 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 //! An explanation as lines and as JSON. The worst path is shown in full.
 
+use std::collections::BTreeSet;
+
+use admin_api::cause::ObjectRef;
 use admin_api::explain::Decision;
 use admin_api::istiod::Finding;
 use admin_api::ztunnel::{self, Hop, HopTarget, PolicyVerdict, Transport, WorkloadSummary};
@@ -93,7 +96,13 @@ impl Lines {
     fn decision(&mut self, decision: &Decision) {
         self.details("listener", &decision.listener);
         self.details("request", &decision.request);
-        self.details("evaluated", &decision.policies);
+        if decision.cause.is_absent() {
+            self.details("evaluated", &decision.policies);
+        }
+        self.details(
+            "evaluated",
+            decision.policy_objects.iter().map(ObjectRef::policy_name),
+        );
         self.details("ext_authz", &decision.authorizers);
         self.details(
             "dry run",
@@ -117,20 +126,30 @@ impl Lines {
 }
 
 impl Explanation {
-    pub(super) fn new(summary: ztunnel::Explanation, mut paths: Vec<Path>) -> Self {
-        paths.sort_by_key(|path| (path.is_retried, path.verdict()));
-        // The other notes of the client's ztunnel are about hops that it has only predicted.
-        let notes = summary
-            .notes
-            .iter()
-            .filter(|note| note.ends_with("in dry run"));
-        Self {
-            notes: notes.cloned().collect(),
+    pub(super) fn new(summary: ztunnel::Explanation, paths: Vec<Path>) -> Self {
+        let steps = paths.iter().flat_map(|path| &path.steps);
+        let dry_runs = steps
+            .flat_map(|step| &step.decision.policy_objects)
+            .filter(|policy| policy.dry_run);
+        let notes = BTreeSet::from_iter(
+            dry_runs.map(|policy| format!("policy {} is in dry run", policy.policy_name())),
+        );
+
+        let mut explanation = Self {
+            notes: Vec::from_iter(notes),
             summary,
             paths,
             excerpts: Vec::new(),
             findings: Vec::new(),
-        }
+        };
+        explanation.sort_paths();
+        explanation
+    }
+
+    /// Call it after a change of a verdict.
+    pub(super) fn sort_paths(&mut self) {
+        self.paths
+            .sort_by_key(|path| (path.is_retried, path.verdict()));
     }
 
     pub(crate) fn verdict(&self) -> Verdict {
@@ -275,7 +294,9 @@ fn path_json(path: &Path) -> Value {
         let verdict = PolicyVerdict {
             allowed: step.verdict() == Verdict::Allowed,
             reason: step.reason(),
+            cause: step.decision.cause.clone(),
             policies: step.decision.policies.clone(),
+            policy_objects: step.decision.policy_objects.clone(),
         };
         let hop = Hop {
             verdict,
@@ -299,6 +320,7 @@ fn path_json(path: &Path) -> Value {
         "allowed": path.verdict() == Verdict::Allowed,
         "verdict": path.verdict(),
         "why": path.deciding_step().reason(),
+        "cause": Some(&path.deciding_step().decision.cause).filter(|cause| !cause.is_absent() && path.verdict() != Verdict::Unknown),
         "status": path.steps.last().and_then(|step| step.decision.status),
         "retried": path.is_retried,
         "hops": Vec::from_iter(hops),
@@ -307,7 +329,7 @@ fn path_json(path: &Path) -> Value {
 }
 
 fn outcome(step: &Step) -> String {
-    let reason = with_plain_rule_numbers(&step.reason());
+    let reason = with_plain_rule_numbers(&step.decision.cause.describe(&step.reason()));
     let status = step
         .decision
         .status
@@ -345,6 +367,8 @@ fn peer(peer: &WorkloadSummary) -> String {
 
 #[cfg(test)]
 pub(super) mod tests {
+    use admin_api::cause::{Cause, Code};
+
     use super::*;
     use crate::json::typed;
 
@@ -366,7 +390,7 @@ pub(super) mod tests {
         assert_eq!(
             explanation(vec![
                 Decision::allowing("allowed by policy shop/a rule[12]"),
-                Decision::refusing("denied\nresult")
+                Decision::refusing(Code::Denied, "denied\nresult")
             ])
             .table(),
             r"source       front/web on a, in the mesh
@@ -379,6 +403,31 @@ other path   shop/db-1: allowed by policy shop/a rule 12
 result       NOT ALLOWED: denied\u000aresult, on 1 of 2 paths
 "
         );
+    }
+
+    #[test]
+    fn the_table_names_the_users_object_and_the_json_keeps_the_proxys_text() {
+        const TEXT: &str = "denied by policy istio-system/istio_converted_static_strict rule[0]";
+        let object = ObjectRef::new("PeerAuthentication", "shop/default");
+        let denied = explanation(vec![Decision {
+            policies: vec!["istio-system/istio_converted_static_strict".to_owned()],
+            policy_objects: vec![object.clone()],
+            ..Decision::refusing(Cause::new(Code::PlaintextRefused, [object]), TEXT)
+        }]);
+
+        assert!(denied.result().contains("PeerAuthentication shop/default"));
+        assert!(!denied.table().contains("istio_converted"));
+        assert_eq!(denied.json()["why"], TEXT);
+        assert_eq!(denied.json()["cause"]["code"], "PlaintextRefused");
+    }
+
+    #[test]
+    fn an_older_proxys_text_is_shown_as_it_is() {
+        let denied = explanation(vec![typed(
+            json!({"why": "its own words", "policies": ["a/b"]}),
+        )]);
+        assert_eq!(denied.result(), "NOT ALLOWED: its own words");
+        assert!(denied.table().contains("evaluated  a/b"));
     }
 
     #[test]

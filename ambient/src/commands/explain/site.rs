@@ -5,6 +5,7 @@ use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::Arc;
 
+use admin_api::cause::Code;
 use admin_api::explain::{Call, Decision, Protocol, Report};
 use admin_api::ztunnel::{Explanation, WorkloadSummary};
 use kinds::Service;
@@ -155,10 +156,10 @@ impl<'p> Site<'p> {
                 .filter(|ztunnel| ztunnel.node.is_empty() || ztunnel.node == server.node),
         );
         if asked.is_empty() && self.needs_own_ztunnel(&server) && self.found.errors.is_empty() {
-            return Ok(single(Decision::refusing(format_args!(
-                "no ztunnel runs on {}",
-                server.node
-            ))));
+            return Ok(single(Decision::refusing(
+                Code::NotServed,
+                format_args!("no ztunnel runs on {}", server.node),
+            )));
         } else if asked.is_empty() {
             asked.extend(ztunnels.take(1));
         }

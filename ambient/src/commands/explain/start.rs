@@ -4,12 +4,12 @@
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use admin_api::explain::{Call, Payload, Protocol};
+use admin_api::explain::{ASSUMED_ADDRESS, Call, Payload, Protocol};
 use admin_api::mesh::Mesh;
 use admin_api::ztunnel::{self, WorkloadSummary};
 use http::StatusCode;
 
-use super::ends::{Ends, Source};
+use super::ends::{self, Ends, Source};
 use super::site::{Dial, Site, ask};
 use super::walk::{Walk, to_listener};
 use super::{Explanation, INPUT, Options};
@@ -23,20 +23,25 @@ pub(super) fn explain(
     ends: &Ends,
     options: &Options,
 ) -> Result<Explanation, Error> {
+    // ztunnel does not say which end it lacks. Any address is a valid destination, so a call to one shows that.
+    let probe = |source: &str, host: &str| {
+        site.depart(Dial {
+            source,
+            host,
+            port: Some(1),
+            protocol: None,
+        })
+    };
+    let any_address = ASSUMED_ADDRESS.to_string();
+    let is_not_found = |error: &Error| error.response(StatusCode::NOT_FOUND).is_some();
+
     // An outside client may also be the endpoint of a ServiceEntry. Then it is the gateway's host that ztunnel does not know.
     let is_outside = |error: &Error, source: &str| {
-        let is_outside_mesh = || {
-            site.depart(Dial {
-                source,
-                host: source,
-                port: Some(1),
-                protocol: None,
-            })
-            .is_ok_and(|summary| summary.source.node.is_empty())
-        };
-        error
-            .response(StatusCode::NOT_FOUND)
-            .is_some_and(|message| message.starts_with("source") || is_outside_mesh())
+        is_not_found(error)
+            && probe(source, &any_address).map_or_else(
+                |error| is_not_found(&error),
+                |summary| summary.source.node.is_empty(),
+            )
     };
     let result = match &ends.source {
         Source::Outside(address) => from_outside(site, *address, ends, options),
@@ -56,11 +61,21 @@ pub(super) fn explain(
             }
         },
     };
-    result.map_err(|error| match error.response(StatusCode::NOT_FOUND) {
-        Some(message) if message.starts_with("source") || message.starts_with("destination") => {
-            ends.unknown_name(message, site.proxies)
+    result.map_err(|error| {
+        let Some(message) = error.response(StatusCode::NOT_FOUND) else {
+            return error;
+        };
+        let source = match &ends.source {
+            Source::Workload(source) if source.parse::<IpAddr>().is_err() => source.clone(),
+            Source::Workload(_) | Source::Outside(_) => format!("outside/{any_address}"),
+        };
+        if probe(&source, &any_address).is_err() {
+            ends::unknown_source(&source, message, site.proxies)
+        } else if probe(&source, &ends.host).is_err() {
+            ends.unknown_destination(message, site.proxies)
+        } else {
+            Error::new(INPUT, message)
         }
-        _ => error,
     })
 }
 
@@ -158,6 +173,8 @@ fn gateways_for(
             ))
         }
         (None, _) if ends.is_object => None,
+        // A Service's own name, as in a webhook's URL.
+        (None, Err(_)) if ends.host.split('.').nth(2) == Some("svc") => None,
         (None, Ok(address)) => site
             .ingress_gateway_at(address)?
             .map(|gateway| vec![gateway]),

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeSet;
 
+use admin_api::cause::ObjectRef;
 use admin_api::ztunnel::HopTarget;
 
 use super::Explanation;
@@ -15,6 +16,7 @@ pub(super) struct Touched {
     pub(super) hosts: BTreeSet<String>,
     /// Of the destinations.
     pub(super) namespaces: BTreeSet<String>,
+    pub(super) client_namespace: String,
     pub(super) has_ingress: bool,
     /// An ingress gateway has no listener or route for the call.
     pub(super) is_unrouted: bool,
@@ -30,7 +32,7 @@ impl Touched {
         }: &Explanation,
     ) -> Self {
         let mut touched = Self::default();
-        touched.add_pod(&summary.source.workload);
+        touched.client_namespace = touched.add_pod(&summary.source.workload).to_owned();
         touched.hosts.extend(
             summary
                 .destination
@@ -57,22 +59,12 @@ impl Touched {
                 let namespace = touched.add_pod(&server.workload);
                 touched.namespaces.insert(namespace.to_owned());
             }
-            let with_kind = |policy: &String| {
-                if policy.contains(' ') {
-                    policy.clone()
-                } else {
-                    format!("AuthorizationPolicy {policy}")
-                }
-            };
-            touched
-                .objects
-                .extend(decision.policies.iter().map(with_kind));
-            touched.objects.extend(
-                decision
-                    .route
-                    .iter()
-                    .map(|rule| Vec::from_iter(rule.split(' ').take(2)).join(" ")),
-            );
+            let objects = decision
+                .policy_objects
+                .iter()
+                .chain(&decision.cause.objects)
+                .chain(&decision.route_object);
+            touched.objects.extend(objects.map(ObjectRef::title));
             touched.has_ingress |= hop.to == HopTarget::Ingress;
             touched.is_unrouted |= hop.to == HopTarget::Ingress
                 && !decision.allowed

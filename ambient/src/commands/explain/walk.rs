@@ -3,12 +3,13 @@
 
 use std::net::SocketAddr;
 
+use admin_api::cause::Code;
 use admin_api::explain::{Call, Decision, Payload, Protocol, Report};
 use admin_api::ztunnel::{self, Hop, HopTarget, Transport, WorkloadSummary};
 
 use super::path::{Path, Step, mark_retried};
 use super::site::{Dial, Site, ask, single};
-use super::{Options, legacy};
+use super::{Options, exposed, legacy};
 use crate::client::admin::Error;
 use crate::client::proxies::{Proxies, Proxy};
 use crate::client::ztunnels::Ztunnels;
@@ -83,9 +84,11 @@ impl<'w> Walk<'w> {
             };
             let step = Step {
                 hop: call.map(|call| call.hop.clone()),
+                source_ip: call.and_then(|call| call.source_ip),
                 cluster: call.and_then(|call| call.cluster.clone()),
                 decision,
                 last_failure: report.last_failure.clone(),
+                last_failure_cause: report.last_failure_cause.clone(),
             };
             paths.extend(tails.into_iter().map(|tail| tail.after(step.clone())));
         }
@@ -114,14 +117,7 @@ impl<'w> Walk<'w> {
                 port: Some(to.port()),
                 protocol: call.payload.protocol,
             };
-            return match site.depart(dial) {
-                Ok(explanation) => self.depart(
-                    site,
-                    explanation.departure.unwrap_or_default(),
-                    &call.payload,
-                ),
-                Err(error) => self.follow(site, Some(&call), Err(error)),
-            };
+            return self.redial(site, dial, &call);
         }
         let Some(cluster) = &call.cluster else {
             return self.arrive(site, call);
@@ -143,6 +139,58 @@ impl<'w> Walk<'w> {
                 )
             }
         }
+    }
+
+    /// The paths of a call that goes on as another connection.
+    fn redial(&mut self, site: &Site<'_>, dial: Dial<'_>, call: &Call) -> Vec<Path> {
+        match site.depart(dial) {
+            Ok(explanation) => self.depart(
+                site,
+                explanation.departure.unwrap_or_default(),
+                &call.payload,
+            ),
+            Err(error) => self.follow(site, Some(call), Err(error)),
+        }
+    }
+
+    /// An address outside the mesh may lead back into it: to an ingress gateway, or in plaintext to a pod.
+    fn arrive_outside(&mut self, site: &Site<'_>, call: Call) -> Vec<Path> {
+        let mut decision = Decision::from(call.hop.verdict.clone());
+        let Some(address) = call.address().filter(|_| decision.allowed) else {
+            return self.follow(site, Some(&call), Ok(single(decision)));
+        };
+        match site.ingress_gateway_at(address.ip()) {
+            Ok(None) => {}
+            Ok(Some(gateway)) => {
+                let call = to_listener(&gateway, address.port(), call);
+                return self.follow(site, Some(&call), ask(gateway.admin(), &call));
+            }
+            Err(error) => return self.follow(site, Some(&call), Err(error)),
+        }
+        let Some(exposed) = exposed::find(site.proxies, address, call.payload.protocol) else {
+            return self.follow(site, Some(&call), Ok(single(decision)));
+        };
+
+        let dial = Dial {
+            source: &format!("outside/{}", call.client().ip()),
+            host: &exposed.host,
+            port: Some(exposed.port),
+            protocol: call.payload.protocol,
+        };
+        let tails = self.redial(site, dial, &call);
+        decision.reason = format!(
+            "it is {}, which forwards the connection without a tunnel",
+            exposed.by
+        );
+        let step = Step {
+            hop: Some(call.hop),
+            decision,
+            ..Step::default()
+        };
+        tails
+            .into_iter()
+            .map(|tail| tail.after(step.clone()))
+            .collect()
     }
 
     /// A context that is given without a cluster's name is tried for any.
@@ -173,7 +221,7 @@ impl<'w> Walk<'w> {
                 ))))
             }
             HopTarget::Endpoint => at_endpoint(site, &pod, &mut call),
-            HopTarget::Outside => at_outside_address(site, &mut call),
+            HopTarget::Outside => return self.arrive_outside(site, call),
             HopTarget::Gateway => site.at_east_west_gateway(&call),
             HopTarget::Waypoint | HopTarget::Ingress => {
                 site.with_admin_of(&pod.workload, |admin| match ask(admin, &call) {
@@ -208,13 +256,14 @@ fn describe_request(Call { payload, .. }: &Call, decision: &mut Decision) {
     } else {
         "http"
     };
-    let to_itself = format!(" to {scheme}://{}{}", payload.authority(), payload.path);
-    if decision.status.is_some()
-        && decision
-            .destination
-            .as_ref()
-            .is_some_and(|redirect| redirect.ends_with(&to_itself))
+    if decision.location
+        == Some(format!(
+            "{scheme}://{}{}",
+            payload.authority(),
+            payload.path
+        ))
     {
+        decision.cause = Code::LocalReply.into();
         decision.allowed = false;
         decision.reason = "redirect loop: the rule matches its own target; narrow its match, or attach it only to the HTTP listener with sectionName".to_owned();
     }
@@ -305,18 +354,6 @@ fn at_endpoint(site: &Site<'_>, pod: &WorkloadSummary, call: &mut Call) -> Resul
             },
         )
     })
-}
-
-/// The address of a load balancer may lead back to an ingress gateway.
-fn at_outside_address(site: &Site<'_>, call: &mut Call) -> Result<Report, Error> {
-    if call.hop.verdict.allowed
-        && let Some(address) = call.address()
-        && let Some(gateway) = site.ingress_gateway_at(address.ip())?
-    {
-        *call = to_listener(&gateway, address.port(), call.clone());
-        return ask(gateway.admin(), call);
-    }
-    Ok(single(call.hop.verdict.clone().into()))
 }
 
 /// The call at the port that a gateway's Service exposes.

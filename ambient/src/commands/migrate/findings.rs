@@ -4,6 +4,7 @@
 use std::collections::BTreeSet;
 
 use cluster::{Document, Documents, Kind};
+use kinds::ProblemKind;
 use model::analysis::Analysis;
 use model::input::lints;
 use model::installation::Installation;
@@ -103,17 +104,15 @@ pub(super) fn collect(documents: &Documents, system_namespace: &str) -> Vec<Find
     };
     let explained: BTreeSet<_> = findings.iter().map(location).collect();
     // The inventory has no Secrets, so it cannot tell whether a plugin's pull Secret exists.
-    let unsupported = analysis.problems().into_iter().filter(|problem| {
-        let field = problem.field.as_deref().unwrap_or_default();
-        problem
+    let unsupported = analysis.problems().into_iter().filter(|(problem, kind)| {
+        let is_of_ingress = problem
             .object
             .as_ref()
-            .is_none_or(|object| object.kind != Kind::Ingress)
-            && !(field.ends_with(".imagePullSecret")
-                && problem.reason.starts_with("there is no Secret"))
+            .is_some_and(|object| object.kind == Kind::Ingress);
+        !is_of_ingress && *kind != ProblemKind::MissingSecret
     });
     let unsupported =
-        unsupported.map(|problem| Finding::from_problem(Effect::Unsupported, &problem));
+        unsupported.map(|(problem, _)| Finding::from_problem(Effect::Unsupported, &problem));
     findings.extend(unsupported.filter(|finding| !explained.contains(&location(finding))));
     findings.into_iter().collect()
 }

@@ -7,6 +7,7 @@
 use std::collections::BTreeMap;
 
 use cluster::{Document, Kind};
+use kinds::ProblemKind;
 use model::analysis::Analysis;
 use model::installation::Installation;
 use serde::Deserialize;
@@ -182,7 +183,7 @@ pub(super) fn findings(
         .iter()
         .map(|challenge| (challenge.ingress.name(), challenge))
         .collect();
-    for problem in analysis.problems() {
+    for (problem, kind) in analysis.problems() {
         let Some(object) = problem
             .object
             .as_ref()
@@ -197,7 +198,7 @@ pub(super) fn findings(
             .strip_prefix("at ")
             .and_then(|rest| rest.split_once(": "))
             .map_or(&*problem.reason, |(_, rest)| rest);
-        let is_refused_host = field.ends_with(".host") || reason.contains(" belongs to ");
+        let is_refused_host = field.ends_with(".host") || kind == ProblemKind::Taken;
 
         if let Some(challenge) = by_name.get(object.name.as_str()) {
             if is_refused_host {
@@ -209,9 +210,9 @@ pub(super) fn findings(
                     &message,
                 ));
             }
-        } else if !(field.starts_with("status") || reason.contains("there is no Secret")) {
+        } else if !(field.starts_with("status") || kind == ProblemKind::MissingSecret) {
             // The inventory has no Secrets, and the settings are compared elsewhere.
-            let effect = if is_refused_host || reason.contains("ReferenceGrant") {
+            let effect = if is_refused_host {
                 Effect::StopsWorking
             } else {
                 Effect::Unsupported

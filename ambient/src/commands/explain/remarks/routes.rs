@@ -51,22 +51,14 @@ struct Retry {
 }
 
 pub(super) fn on_used_route(call: &Call<'_>, object: &Document, spec: &Spec) -> Vec<String> {
-    // A rule reads "HTTPRoute shop/web rule #0", or has its name in place of the number.
-    let prefix = format!(
-        "{} {}/{} rule ",
-        object.kind(),
-        object.namespace(),
-        object.name()
-    );
-    let used = call.path.steps.iter().find_map(|step| {
-        step.decision
-            .route
-            .as_ref()?
-            .strip_prefix(&prefix)?
-            .trim_start_matches('#')
-            .parse::<usize>()
-            .ok()
-    });
+    let mut routes = call
+        .path
+        .steps
+        .iter()
+        .flat_map(|step| &step.decision.route_object);
+    let used = routes
+        .find(|route| super::refers_to(route, object))
+        .and_then(|route| route.rule);
 
     let mut remarks = Vec::new();
     if call.touched.has_ingress && !call.passes(&HopTarget::Waypoint) && spec.hosts.is_empty() {
@@ -152,10 +144,14 @@ pub(super) fn on_unused_route(call: &Call<'_>, object: &Document, spec: &Spec) -
     }
 
     let is_for_mesh = spec.gateways.is_empty() || spec.gateways.iter().any(|name| name == "mesh");
-    let mut routes = call.path.steps.iter().flat_map(|step| &step.decision.route);
+    let mut routes = call
+        .path
+        .steps
+        .iter()
+        .flat_map(|step| &step.decision.route_object);
     match (call.touched.has_ingress, call.passes(&HopTarget::Waypoint)) {
             (false, _) if !is_for_mesh => Some("its gateways do not include mesh, so it does not apply to calls inside the mesh".to_owned()),
             (true, false) if spec.gateways.iter().all(|name| name == "mesh") => Some("its gateways name no ingress gateway, so it applies only at a waypoint, which this call does not pass".to_owned()),
-            _ => Some(format!("it is not used, because {} comes first", routes.next_back()?.split(" rule").next()?)),
+            _ => Some(format!("it is not used, because {} comes first", routes.next_back()?.title())),
         }
 }

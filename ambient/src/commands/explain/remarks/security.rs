@@ -1,8 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Remarks on AuthorizationPolicies, RequestAuthentications and PeerAuthentications.
+//! Remarks on AuthorizationPolicies and RequestAuthentications.
 
 use std::collections::BTreeMap;
 
+use admin_api::cause::Code;
 use kinds::Document;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -52,22 +53,8 @@ struct TokenHeader {
 
 #[derive(Default, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
-struct PeerAuthentication {
-    selector: Selector,
-    mtls: Mtls,
-    port_level_mtls: BTreeMap<String, Mtls>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(rename_all = "camelCase", default)]
 struct Selector {
     match_labels: BTreeMap<String, String>,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct Mtls {
-    mode: String,
 }
 
 /// Only a policy that has decided, or that never could, has remarks.
@@ -87,13 +74,12 @@ pub(super) fn on_authorization(
             "without rules it {effect} nothing; `rules: [{{}}]` matches all"
         ));
     }
-    let name = format!("{}/{}", object.namespace(), object.name());
     let step = call.path.deciding_step();
-    if !step
-        .decision
-        .reason
-        .split([' ', '(', ')', ',', ';'])
-        .any(|word| word == name)
+    let cause = &step.decision.cause;
+    if !cause
+        .objects
+        .iter()
+        .any(|deciding| super::refers_to(deciding, object))
     {
         return remarks;
     }
@@ -116,7 +102,8 @@ pub(super) fn on_authorization(
         Some("GatewayClass") => {
             Some("it targets a GatewayClass, so it applies at every waypoint of the mesh")
         }
-        None if object.namespace() == call.root_namespace => {
+        // No other policy applies to a pod of another namespace.
+        None if step.place().split('/').next() != Some(object.namespace()) => {
             Some("it is in the root namespace, so it applies to pods in every namespace")
         }
         None if spec.selector.match_labels.is_empty() => {
@@ -126,7 +113,7 @@ pub(super) fn on_authorization(
     };
     remarks.extend(scope.map(str::to_owned));
 
-    let has_matched = step.decision.reason.contains("by policy");
+    let has_matched = cause.code != Code::NoAllowRule;
     if has_matched
         && spec
             .rules
@@ -185,60 +172,4 @@ pub(super) fn on_authentication(call: &Call<'_>, spec: &Authentication) -> Vec<S
         );
     }
     remarks
-}
-
-/// Which PeerAuthentication decides if a pod's port takes plaintext. The narrowest that sets a mode wins, and among equals the oldest.
-pub(in crate::commands::explain) fn on_plaintext(
-    policies: &[&Document],
-    pod: &Document,
-    port: &str,
-    root_namespace: &str,
-) -> String {
-    let mut modes = Vec::new();
-    for policy in policies {
-        let spec: PeerAuthentication = super::spec(policy);
-        let labels = &spec.selector.match_labels;
-        let width = match (policy.namespace() == pod.namespace(), labels.is_empty()) {
-            (true, false) if super::selects(labels, pod) => 1,
-            (true, true) => 2,
-            (false, true) if policy.namespace() == root_namespace => 3,
-            _ => continue,
-        };
-
-        let of_port = spec
-            .port_level_mtls
-            .get(port)
-            .filter(|_| width == 1)
-            .map(|mtls| (0, "portLevelMtls", mtls));
-        for (narrowness, field, Mtls { mode }) in
-            of_port.into_iter().chain([(1, "mtls", &spec.mtls)])
-        {
-            if !["", "UNSET"].contains(&mode.as_str()) {
-                let text = format!(
-                    "{mode} in the {field} of PeerAuthentication {}/{}",
-                    policy.namespace(),
-                    policy.name()
-                );
-                modes.push((
-                    width,
-                    policy.text("/metadata/creationTimestamp"),
-                    policy.name(),
-                    narrowness,
-                    text,
-                ));
-            }
-        }
-    }
-    modes.sort();
-
-    let modes = Vec::from_iter(modes.into_iter().map(|(.., text)| text));
-    match modes.split_first() {
-        None => "the pod takes plaintext, because no PeerAuthentication with a mode applies to it"
-            .to_owned(),
-        Some((first, [])) => format!("plaintext to port {port} is decided by {first}"),
-        Some((first, rest)) => format!(
-            "plaintext to port {port} is decided by {first}, which overrides {}",
-            rest.join(" and ")
-        ),
-    }
 }

@@ -3,6 +3,7 @@
 
 use std::collections::BTreeMap;
 
+use admin_api::cause::Code;
 use admin_api::explain::Protocol;
 use admin_api::ztunnel::HopTarget;
 use kinds::Document;
@@ -60,7 +61,7 @@ struct PortSettings {
 }
 
 pub(super) fn on_service(call: &Call<'_>, object: &Document, spec: &Service) -> Option<String> {
-    let reason = call.path.deciding_step().reason();
+    let step = call.path.deciding_step();
     let port = call.destination.rsplit(':').next()?.parse::<u16>().ok()?;
     if object.text("/spec/clusterIP") == "None"
         && !call.passes(&HopTarget::Waypoint)
@@ -80,12 +81,12 @@ pub(super) fn on_service(call: &Call<'_>, object: &Document, spec: &Service) -> 
         })
     } else if object.text("/spec/internalTrafficPolicy") == "Local" {
         Some("with internalTrafficPolicy Local, it needs a ready pod on the node of the client, or of its waypoint".to_owned())
-    } else if reason.contains("port")
+    } else if step.fails_with(&Code::UnknownPort)
         && !call.touched.has_ingress
         && spec.ports.iter().all(|listed| listed.number != port)
     {
         Some(format!("{port} is not in its ports"))
-    } else if spec.workload_selector.is_some() && reason.contains("no workload") {
+    } else if spec.workload_selector.is_some() && step.fails_with(&Code::NoEndpoints) {
         Some(format!(
             "its workloadSelector selects only in its own namespace, {}",
             object.namespace()
@@ -102,7 +103,7 @@ pub(super) fn on_service(call: &Call<'_>, object: &Document, spec: &Service) -> 
         ))
     } else {
         let is_static =
-            object.text("/spec/resolution") == "STATIC" && reason.contains("no workload");
+            object.text("/spec/resolution") == "STATIC" && step.fails_with(&Code::NoEndpoints);
         is_static.then(|| "resolution STATIC needs endpoints, or a workloadSelector that selects something; to look up the host, use DNS".to_owned())
     }
 }

@@ -1,4 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
+use admin_api::cause::{Cause, Code, ObjectRef};
 use admin_api::explain::Decision;
 use admin_api::ztunnel::{Hop, WorkloadSummary};
 use serde_json::{Value, json};
@@ -22,7 +23,16 @@ fn remarks_on(kind: &str, spec: &Value) -> Vec<String> {
             server: Some(server),
             ..Hop::default()
         }),
-        decision: Decision::refusing("denied by policy shop/a rule 0"),
+        decision: Decision::refusing(
+            Cause::new(
+                Code::DeniedByRule,
+                [ObjectRef {
+                    rule: Some(0),
+                    ..ObjectRef::new("AuthorizationPolicy", "shop/a")
+                }],
+            ),
+            "",
+        ),
         ..Step::default()
     };
     let call = Call {
@@ -36,7 +46,6 @@ fn remarks_on(kind: &str, spec: &Value) -> Vec<String> {
             headers: vec![("authorization".to_owned(), "Bearer eyJ".to_owned())],
             ..Payload::default()
         },
-        root_namespace: "root",
         objects: &[&object(
             "DestinationRule",
             "0",
@@ -106,28 +115,5 @@ fn a_remark_is_made_only_if_the_field_has_that_effect() {
             remarks_on(kind, &odd).concat().contains(expected),
             "{expected}"
         );
-    }
-}
-
-#[test]
-fn the_narrowest_peer_authentication_with_a_mode_decides() {
-    let all = object("", "all", &json!({"mtls": {"mode": "STRICT"}}));
-    let web = object(
-        "",
-        "web",
-        &json!({"selector": {"matchLabels": {"app": "web"}}, "portLevelMtls": {"80": {"mode": "PERMISSIVE"}}}),
-    );
-    for (pod, port, expected) in [
-        ("web", "80", "by PERMISSIVE"),
-        ("web", "81", "by STRICT"),
-        ("db", "80", "by STRICT"),
-    ] {
-        let remark = on_plaintext(
-            &[&all, &web],
-            &object("Pod", pod, &Value::Null),
-            port,
-            "root",
-        );
-        assert!(remark.contains(expected), "{remark}");
     }
 }
