@@ -20,7 +20,7 @@ use ops::metrics::Metrics;
 use serde_json::{Value, json as object};
 
 use crate::certificates::reconciler::CaContext;
-use crate::clusters::{SharedState, remote};
+use crate::indexer::{SharedState, remote};
 use crate::xds::connections::Connections;
 use crate::xds::{istioctl, pilot_metrics};
 

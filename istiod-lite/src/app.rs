@@ -27,15 +27,15 @@ use self::servers::Listener;
 use crate::api_reads;
 use crate::backend::ClusterBackend;
 use crate::certificates::reconciler::{CaContext, CaReconciler};
-use crate::clusters::copies::CopyKeeper;
-use crate::clusters::offers::Offers;
-use crate::clusters::stored::InputWriter;
-use crate::clusters::{Controller, SharedState, Sources};
 use crate::config::{Config, LinkerdAddresses};
 use crate::controllers::istiod_detector::IstiodDetector;
 use crate::controllers::jwks::{self, JwksFetcher};
 use crate::controllers::leader::Leadership;
 use crate::controllers::status::StatusSink;
+use crate::indexer::copies::CopyKeeper;
+use crate::indexer::offers::Offers;
+use crate::indexer::stored::InputWriter;
+use crate::indexer::{Indexer, SharedState, Sources};
 use crate::inputs::UnknownInputs;
 use crate::inputs::exchange::CopyExchange;
 use crate::inputs::storage::{Location, Validity};
@@ -152,7 +152,7 @@ pub async fn start(
     let input_writer = task::spawn("stored inputs", writing);
     let keeper = CopyKeeper::new(state.clone(), Arc::clone(&ca), validity, &config);
     task::spawn("input copies", keeper.run(returned, drain.clone()));
-    let controller_failed = Controller::start(
+    let indexer_failed = Indexer::start(
         sources,
         state.clone(),
         (status_sink, fetcher),
@@ -230,7 +230,7 @@ pub async fn start(
     let servers = tokio::spawn(async move {
         tokio::select! {
             served = futures_util::future::try_join_all(serving) => served?,
-            Ok(error) = controller_failed => return Err(error.into()),
+            Ok(error) = indexer_failed => return Err(error.into()),
         };
         // Wait until the Lease is released, and the record of issued certificates and the inputs are written.
         for writer in writers {

@@ -20,7 +20,7 @@ use tokio::net::TcpStream;
 use x509_parser::pem::Pem;
 
 use crate::certificates::reconciler::CaContext;
-use crate::clusters::{SharedState, remote};
+use crate::indexer::{SharedState, remote};
 
 /// For each connection and request. All run at once, so the page takes no longer, and the CLI waits for 10 s.
 const PROBE_TIMEOUT: Duration = Duration::from_secs(5);

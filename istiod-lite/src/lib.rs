@@ -2,7 +2,7 @@
 //! The mesh control plane: connects the crates `model` and `ca` to the cluster and to the proxies.
 //!
 //! ```text
-//!  cluster events ─► clusters: model::index ─► xds: cache, server ─► every proxy
+//!  cluster events ─► indexer: model::index ──► xds: cache, server ─► every proxy
 //!                      │                                                  │
 //!                      └─► controllers: status, Gateways    certificates ◄┘ CSRs
 //! ```
@@ -10,7 +10,7 @@
 //! | module | content |
 //! |---|---|
 //! | [`app`], [`config`] | Startup and settings. |
-//! | [`backend`], [`clusters`] | The event source, and the debounce loop that feeds the index. |
+//! | [`backend`], [`indexer`] | The event source, and the debounce loop that feeds the index. |
 //! | [`xds`] | The resource cache, the ADS server and its sessions. |
 //! | `certificates` | The certificate signing service, and the loops that keep the CA current. |
 //! | `controllers` | Leader election, and the loops that write to the API server or poll other objects. |
@@ -29,10 +29,10 @@ mod bearer;
 mod certificates;
 mod clock;
 mod cluster_probe;
-pub mod clusters;
 pub mod config;
 mod controllers;
 mod first_release;
+pub mod indexer;
 mod inputs;
 mod linkerd;
 mod machines;

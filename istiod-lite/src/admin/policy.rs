@@ -14,7 +14,7 @@ use ops::admin::{AdminRequest, AdminResponse, json, text};
 use prost::Message as _;
 use serde_json::Value;
 
-use crate::clusters::SharedState;
+use crate::indexer::SharedState;
 
 pub(super) fn handle(state: &SharedState, request: &AdminRequest) -> AdminResponse {
     match translate(&state.index.read(), &request.body) {

@@ -62,7 +62,7 @@ impl FetchedInputs {
         drain: &DrainSignal,
     ) -> Self {
         let (jwks_sources, sources_rx) = watch::channel(JwksSources::new());
-        // The controller drains this quickly, and a fetcher can wait.
+        // The indexer drains this quickly, and a fetcher can wait.
         let (jwks_tx, jwks_rx) = mpsc::channel(16);
         let fetch = jwks::run(sources_rx, jwks_tx, fetcher, drain.clone());
         task::spawn("JWKS fetcher", fetch);

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The main controller loop: applies cluster events to the index, publishes the result to the xDS cache and queues
+//! The indexer: applies cluster events to the index, publishes the result to the xDS cache and queues
 //! status updates.
 //!
 //! Events are debounced into batches. Resources are published before status is written, and status writes never delay a
@@ -139,7 +139,7 @@ impl SharedState {
 
 /// Applies cluster events to the index until shutdown.
 #[derive(Debug)]
-pub struct Controller {
+pub struct Indexer {
     source: Source,
     remotes: Option<RemoteClusters>,
     /// How long startup waits for the remote clusters.
@@ -151,7 +151,7 @@ pub struct Controller {
     serving_istiod: Option<IstiodDetector>,
 }
 
-/// Where the controller's objects come from.
+/// Where the indexer's objects come from.
 pub(crate) struct Sources {
     pub(crate) own: Source,
     pub(crate) remotes: Option<RemoteClusters>,
@@ -161,8 +161,8 @@ pub(crate) struct Sources {
     pub(crate) serving_istiod: Option<IstiodDetector>,
 }
 
-impl Controller {
-    /// Spawns the controller loop, the fetchers of JWKS and referenced objects, and the status writer. The result
+impl Indexer {
+    /// Spawns the indexer's loop, the fetchers of JWKS and referenced objects, and the status writer. The result
     /// gets the reason if the replica must not go on.
     pub(crate) fn start(
         sources: Sources,
@@ -176,7 +176,7 @@ impl Controller {
         let pace = client
             .as_ref()
             .map_or(Pace::DIRECTORY, |_| Pace::API_SERVER);
-        let controller = Self {
+        let indexer = Self {
             source: sources.own,
             remotes: sources.remotes,
             offers: sources.offers,
@@ -194,7 +194,7 @@ impl Controller {
             ),
         };
         let synced = Arc::new(Notify::new());
-        let running = Box::pin(controller.run(ready, Arc::clone(&synced), drain.clone()));
+        let running = Box::pin(indexer.run(ready, Arc::clone(&synced), drain.clone()));
         let (fail, failed) = oneshot::channel();
         task::spawn("controller", async move {
             if let Err(error) = running.await {

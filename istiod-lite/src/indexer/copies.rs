@@ -89,7 +89,7 @@ impl CopyKeeper {
         }
     }
 
-    /// Ends when the controller has stopped.
+    /// Ends when the indexer has stopped.
     async fn keep_current(mut self, mut returned: mpsc::Receiver<Returned>) -> Option<()> {
         let mut published = self.state.xds_cache.watch();
         published

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Passes the values that other replicas have confirmed to the controller, which takes those newer than its own.
+//! Passes the values that other replicas have confirmed to the indexer, which takes those newer than its own.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::time::{Duration, SystemTime};
@@ -30,7 +30,7 @@ impl Offers {
         (Self(sender), receiver)
     }
 
-    /// Returns the inputs that were taken, or `None` if the controller has stopped.
+    /// Returns the inputs that were taken, or `None` if the indexer has stopped.
     pub(super) async fn offer(&self, mut values: Vec<StoredInput>) -> Option<BTreeSet<Input>> {
         let latest = SystemTime::now() + CLOCK_SKEW;
         values.retain(|value| value.read_at <= latest);
