@@ -3,8 +3,8 @@
 
 use crate::harness::{Node, connect_was_reset, deny_client, echoes};
 
-/// The access log fields of a connection between two mesh pods, in Istio's order.
-const ACCESS_LOG_FIELDS: [&str; 17] = [
+/// The access log fields of a connection between two mesh pods, in Istio's order. The last three are those of a denial.
+const ACCESS_LOG_FIELDS: [&str; 19] = [
     "src.addr",
     "src.workload",
     "src.namespace",
@@ -21,6 +21,8 @@ const ACCESS_LOG_FIELDS: [&str; 17] = [
     "bytes_sent",
     "bytes_recv",
     "duration",
+    "reason_code",
+    "reason_objects",
     "error",
 ];
 
