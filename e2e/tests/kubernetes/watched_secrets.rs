@@ -51,15 +51,15 @@ async fn a_watch_reports_the_creation_and_the_deletion_of_a_secret() -> Result<(
             .wait_for_page("/debug/problems", |page| page.to_string().contains(text))
             .await
     };
-    is_reported("does not exist").await?;
+    is_reported("there is no Secret shop/site").await?;
 
     let secret = json!({
         "apiVersion": "v1", "kind": "Secret", "metadata": {"namespace": "shop", "name": "site"},
         "stringData": {"tls.crt": "no certificate", "tls.key": "no key"},
     });
     fixture.cluster.put(&secret).await?;
-    is_reported("tls.crt").await?;
+    is_reported("not valid PEM").await?;
 
     fixture.cluster.delete(&secret).await?;
-    is_reported("does not exist").await
+    is_reported("there is no Secret shop/site").await
 }

@@ -256,7 +256,13 @@ const FENCED: &str = "---
 #[test]
 fn explain_names_the_peer_authentication_behind_each_address_of_a_pod() -> Result<()> {
     lab().apply(FENCED)?;
+    // Without an API server, the lab's Nodes have no addresses.
     let node = Node::A.uplink().v4;
+    lab().apply(&format!(
+        "{{apiVersion: v1, kind: Node, status: {{addresses: [{{type: InternalIP, address: {node}}}]}},
+          metadata: {{name: node-a, labels: {{topology.kubernetes.io/region: lab, topology.kubernetes.io/zone: zone-a}}}}}}"
+    ))?;
+
     for destination in [
         format!("{node}:30080"),
         format!("{node}:8088"),
@@ -288,7 +294,7 @@ fn the_access_log_has_the_reason_of_a_denial_as_a_code() -> Result<()> {
     lab().apply(FENCED)?;
     eventually("the denial is logged", HANG_TIMEOUT, || {
         status_of(lab(), "outside/legacy", &["http://server.fenced/"])?;
-        let log = lab().log("node-a/ztunnel")?;
+        let log = lab().log("ztunnel-a")?;
         let has_reason = |line: &str| {
             line.contains("PlaintextRefused") && line.contains("PeerAuthentication fenced/mutual")
         };
