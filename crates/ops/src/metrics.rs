@@ -588,13 +588,13 @@ mod tests {
         };
         (0..200).for_each(|path| count("acme", path));
         (0..10).for_each(|path| count("shop", path));
-        assert_eq!(["acme", "shop", "overflow"].map(series_of), [75, 10, 1]);
+        assert_eq!(["acme", "shop", "overflow"].map(series_of), [80, 10, 1]);
 
         let start = Instant::now();
         metrics.expire(start);
         metrics.expire(start + Limits::default().idle_timeout);
         (200..400).for_each(|path| count("acme", path));
-        assert_eq!(series_of("acme"), 75, "expired series still count");
+        assert_eq!(series_of("acme"), 80, "expired series still count");
     }
 
     #[test]

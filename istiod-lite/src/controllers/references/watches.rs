@@ -13,7 +13,7 @@ use tokio::time::Instant;
 
 /// Each takes a connection. Further Secrets are polled.
 const MAX_WATCHES: usize = 1024;
-/// Below the client's read timeout. A new watch starts with an event, so this is also how often an unchanged Secret is read.
+/// Bounds how long a silently dropped connection hides a change. A new watch starts with an event, so this is also how often an unchanged Secret is read.
 const WATCH_DURATION: Duration = Duration::from_secs(290);
 /// A watch that ends sooner has failed, and is tried again after this time.
 const RETRY_DELAY: Duration = Duration::from_secs(30);
