@@ -629,7 +629,15 @@ fn invalid_values_are_rejected_by_name() -> Result<()> {
             "ztunnel.updateStrategy.rollingUpdate.maxSurge=half",
             "maxSurge",
         ),
+        (
+            "ztunnel.updateStrategy.rollingUpdate.maxUnavailable=10%",
+            "only one of maxSurge and maxUnavailable",
+        ),
         ("ztunnel.updateStrategy.type=Recreate", "/type"),
+        (
+            "istiod.scrapeFrom[0].namespaceSelector.matchLabel.a=b",
+            "matchLabel",
+        ),
         ("istiod.taint.name=a\"b", "/istiod/taint/name"),
         (
             "istiod.autoscaleEnabled=true,istiod.autoscaleMin=6",

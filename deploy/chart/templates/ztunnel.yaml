@@ -23,6 +23,10 @@ spec:
   # The new pod takes over the listeners. The old pod resumes if the new one fails within minReadySeconds. After that it is
   # terminated, and moves its open connections to the new pod.
   minReadySeconds: 5
+  {{- $rolling := (.Values.ztunnel.updateStrategy).rollingUpdate | default dict }}
+  {{- if not (or (has (toString (dig "maxSurge" 1 $rolling)) (list "0" "0%")) (has (toString (dig "maxUnavailable" 0 $rolling)) (list "0" "0%"))) }}
+  {{- fail "ztunnel.updateStrategy.rollingUpdate: Kubernetes takes only one of maxSurge and maxUnavailable. Set maxSurge, which keeps open connections, or add maxSurge=0" }}
+  {{- end }}
   {{- include "culvert.updateStrategy" (list .Values.ztunnel.updateStrategy (dict "maxSurge" 1 "maxUnavailable" 0)) }}
   template:
     metadata:
