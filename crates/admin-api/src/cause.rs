@@ -54,6 +54,8 @@ pub enum Code {
     TokenMalformed,
 
     NoRoute,
+    /// The matching rule is invalid, or its backend cannot be resolved.
+    InvalidRoute,
     UnknownPort,
     NoEndpoints,
     NoReadyEndpoint,

@@ -313,7 +313,8 @@ impl Flag {
             Self::None | Self::FaultInjected | Self::NoFilterConfig | Self::PluginError => {
                 Code::LocalReply
             }
-            Self::NoRoute | Self::NoCluster => Code::NoRoute,
+            Self::NoRoute => Code::NoRoute,
+            Self::NoCluster => Code::InvalidRoute,
             Self::NoHealthyUpstream => Code::NoUsableEndpoint,
             Self::UpstreamConnectionFailure | Self::UpstreamRetryLimit => Code::ConnectFailed,
             Self::UpstreamConnectionTermination => Code::BackendProtocol,

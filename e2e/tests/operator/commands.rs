@@ -9,7 +9,7 @@ use e2e::handle::{HANG_TIMEOUT, eventually};
 use e2e::topology::Node;
 use serde_json::Value;
 
-use super::{lab, status_of};
+use super::{GATEWAY_ADDRESS, lab, status_of};
 
 /// Runs `ambient` until it has this exit status and prints these parts.
 fn expect(line: &str, code: i32, parts: &[&str]) -> Result<String> {
@@ -299,6 +299,27 @@ fn the_access_log_has_the_reason_of_a_denial_as_a_code() -> Result<()> {
             line.contains("PlaintextRefused") && line.contains("PeerAuthentication fenced/mutual")
         };
         ensure!(log.lines().any(has_reason), "no line has the reason");
+        Ok(())
+    })
+}
+
+#[test]
+fn the_access_log_names_a_route_whose_backend_is_invalid() -> Result<()> {
+    lab().apply(
+        "---
+{apiVersion: gateway.networking.k8s.io/v1, kind: HTTPRoute, metadata: {name: mistaken, namespace: shop},
+ spec: {parentRefs: [{name: edge}], hostnames: [mistaken.example], rules: [{backendRefs: [{name: fixed, port: 8080}]}]}}",
+    )?;
+    eventually("the failure is logged", HANG_TIMEOUT, || {
+        status_of(
+            lab(),
+            "external",
+            &[GATEWAY_ADDRESS, "-H", "host: mistaken.example"],
+        )?;
+        let log = lab().run_ok(&["logs", "shop/deploy/edge-istio"])?;
+        let reason =
+            r#""reason_code":"InvalidRoute","reason_objects":"HTTPRoute shop/mistaken rule 0""#;
+        ensure!(log.contains(reason), "no line has the reason: {log}");
         Ok(())
     })
 }

@@ -40,7 +40,8 @@ impl RequestContext<'_> {
         let DownstreamConnection { proxy, peer, .. } = &**self.downstream;
         if let Some(reason) = policies.deny_all_reason(self.attrs(), TrafficKind::Http) {
             let status = StatusCode::INTERNAL_SERVER_ERROR;
-            return Err(LocalReply::new(status, Flag::None, reason));
+            return Err(LocalReply::new(status, Flag::None, reason)
+                .with_cause(admin_api::cause::Code::Denied.into()));
         }
         let access = policies.http_context(self.attrs(), uri.request_attrs(head, jwt));
         if let (Some(history), None) = (&self.downstream.history, &self.backend_attrs) {

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use admin_api::cause::Cause;
+use admin_api::cause::{Cause, Code};
 use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderValue};
 use http::{HeaderName, Response, StatusCode};
@@ -120,7 +120,12 @@ impl LocalReply {
                 edits.apply(&mut headers);
                 (Some(rule), Self::direct(response, headers))
             }
-            LocalAction::Reject { rule, reason } => (rule, Self::route_error(reason)),
+            LocalAction::Reject { rule, reason } => {
+                let mut reply = Self::route_error(reason);
+                let objects = rule.map(|rule| super::simulate::route_object(&rule.name));
+                let cause = Cause::new(reply.take_cause().code, objects);
+                (rule, reply.with_cause(cause))
+            }
         };
         if let Some(rule) = rule {
             record.set_route(Arc::clone(&rule.text));
@@ -208,7 +213,13 @@ impl LocalReply {
             RouteError::InvalidRule(_) | RouteError::InvalidBackend(_) => Some(INVALID_ROUTE),
             _ => None,
         };
+        let code = match reason {
+            RouteError::Origin => Code::Denied,
+            _ if flag == Flag::None => Code::InvalidRoute,
+            _ => flag.code(),
+        };
         Self {
+            cause: Some(Box::new(code.into())),
             body: body.map(Bytes::from_static),
             grpc_status: reason.grpc_status(),
             ..Self::new(reason.status(), flag, reason.to_string())
@@ -253,13 +264,15 @@ impl LocalReply {
 
     /// Builds the response, and records its flag and reason.
     pub(crate) fn into_response(mut self, record: &mut RequestRecord) -> Response<AnyBody> {
+        // As in Envoy, some failures have no flag.
+        let has_failed = self.cause.is_some() || self.flag != Flag::None;
         let cause = self.take_cause();
         let (status, flag, reason, body) = (self.status, self.flag, self.reason, self.body);
         record.set_response_flag(flag, reason.clone());
         if flag.is_listed() || status == StatusCode::MISDIRECTED_REQUEST {
             record.push_recent_failure(flag, &reason, cause.clone());
         }
-        if flag != Flag::None {
+        if has_failed {
             record.set_cause(cause);
         }
         let mut response = Response::new(());
