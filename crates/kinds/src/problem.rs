@@ -30,6 +30,8 @@ pub enum ProblemKind {
     Taken,
     OverLimit,
     MissingSecret,
+    /// The field is valid, and only a waypoint can enforce it.
+    NeedsWaypoint,
     /// The object is right, and its node cannot do what it asks for.
     NodeFault,
 }

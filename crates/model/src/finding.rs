@@ -29,6 +29,9 @@ impl Finding {
             ProblemKind::NodeFault => {
                 "Read the log of the node agent on the pod's node, and its preflight in `ambient check`"
             }
+            ProblemKind::NeedsWaypoint => {
+                "Give the Service a waypoint, and attach the policy to that Service with targetRefs instead of a selector"
+            }
             _ => self.code.fix(),
         }
     }

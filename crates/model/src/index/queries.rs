@@ -162,9 +162,10 @@ impl Index {
                     ProblemKind::NoEffect => Code::NoEffect,
                     ProblemKind::Taken => Code::Conflict,
                     ProblemKind::OverLimit => Code::OverLimit,
-                    ProblemKind::Invalid | ProblemKind::MissingSecret | ProblemKind::NodeFault => {
-                        code
-                    }
+                    ProblemKind::Invalid
+                    | ProblemKind::MissingSecret
+                    | ProblemKind::NeedsWaypoint
+                    | ProblemKind::NodeFault => code,
                 };
                 findings::add_finding(&mut findings, code, object.clone(), problem.clone());
             }

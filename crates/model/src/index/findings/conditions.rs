@@ -3,7 +3,10 @@
 
 use std::collections::HashSet;
 
+use kinds::{Problem, ProblemKind};
+
 use crate::finding::{Code, Finding};
+use crate::input::istio::authorization_policy::NOT_AT_ZTUNNEL;
 use crate::input::lints::label_field;
 use crate::input::route::status;
 use crate::status::{
@@ -91,7 +94,13 @@ pub(crate) fn add<'c>(
             match (with_field, problems.last_mut().filter(|_| continues)) {
                 (Some((field, reason)), _) => problems.push(condition.code().at(field, reason)),
                 (None, Some(last)) => last.reason = format!("{}; {clause}", last.reason),
-                (None, None) => problems.push(condition.code().at(condition.field(), clause)),
+                (None, None) => {
+                    let mut problem = Problem::new(condition.field(), clause);
+                    if clause.starts_with(NOT_AT_ZTUNNEL) {
+                        problem.kind = ProblemKind::NeedsWaypoint;
+                    }
+                    problems.push(condition.code().of(problem));
+                }
             }
             continues = true;
         }
@@ -106,4 +115,32 @@ fn cause(clause: &str) -> &str {
 
 fn is_field(text: &str) -> bool {
     (text.starts_with("spec") || text.starts_with("metadata")) && !text.contains(' ')
+}
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::status::{ZTUNNEL_ACCEPTED, condition};
+
+    #[test]
+    fn the_fix_for_an_http_rule_at_ztunnel_is_a_waypoint() {
+        let fix = |message: String| {
+            let mut findings = Vec::new();
+            add(
+                &mut findings,
+                [&condition(
+                    ZTUNNEL_ACCEPTED,
+                    Verdict::True,
+                    "UnsupportedValue",
+                    message,
+                )],
+            );
+            findings[0].fix()
+        };
+        assert!(fix(format!("{NOT_AT_ZTUNNEL} some attributes (methods)")).contains("targetRefs"));
+        assert_eq!(
+            fix("a port is invalid".to_owned()),
+            Code::InvalidField.fix()
+        );
+    }
 }

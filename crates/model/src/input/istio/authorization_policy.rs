@@ -212,7 +212,7 @@ fn translate_intact(
     value.for_gateways = Some(message);
     value.stricter = (!invalid_values.is_empty()).then(|| summary(&invalid_values));
     if let Some(action @ (kinds::Action::Audit | kinds::Action::Custom)) = &spec.action {
-        let reason = format!("ztunnel does not support the {action} action");
+        let reason = format!("{NOT_AT_ZTUNNEL} the {action} action");
         value.acceptance = Acceptance::Rejected(reason);
         return Parsed { value, problems };
     }
@@ -254,6 +254,9 @@ fn is_true(text: Option<&str>) -> bool {
     text.and_then(parse_bool) == Some(true)
 }
 
+/// Begins the status message about what only a waypoint can enforce.
+pub(crate) const NOT_AT_ZTUNNEL: &str = "ztunnel does not support";
+
 const DENY_AT_WAYPOINTS: &str = "a pod's waypoint enforces the rules that use them; for other connections they deny whatever their other \
                                  conditions match, unless the mesh sets httpOnlyDeny: IGNORE";
 
@@ -266,7 +269,7 @@ fn acceptance(action: wire::Action, compiled: &Compiled, warnings: Option<String
     let mut reasons = Vec::new();
     if !unsupported.is_empty() {
         reasons.push(format!(
-            "ztunnel does not support some attributes ({}): {effect}",
+            "{NOT_AT_ZTUNNEL} some attributes ({}): {effect}",
             unsupported.join(", ")
         ));
     }
