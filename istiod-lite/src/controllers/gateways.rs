@@ -117,6 +117,12 @@ pub(crate) async fn run(
                     break;
                 }
                 let result = execute(&client, &task).await;
+                if let Err(error) = &result
+                    && state.omit_refused_features(&task, &error.to_string())
+                {
+                    tracing::info!(object = %task.object(), %error, "the GatewayClass CRD is too old to list the supported features");
+                    continue;
+                }
                 record_result(&mut failing, task.object(), result.as_ref().err());
                 match result {
                     Ok(Some(updated)) => {

@@ -141,6 +141,7 @@ impl Role {
         self,
         key: &ObjectKey,
         class: &kinds::GatewayClass,
+        schema: ClassSchema,
         now: Timestamp,
     ) -> Option<WriteTask> {
         let (proxies, features) = match self {
@@ -161,17 +162,33 @@ impl Role {
         let status = class.status.as_ref();
         let current = status.map_or(&[][..], |status| &status.conditions);
         let conditions = to_api(&[accepted], current, class.metadata.generation, now);
-        let features: Vec<_> = features.iter().map(|name| json!({"name": name})).collect();
-        let has_features = status.is_some_and(|status| status.supported_features == features);
-        (!contains_all(current, &conditions) || !has_features).then(|| WriteTask::ApplyStatus {
+        let mut is_current = contains_all(current, &conditions);
+        let mut desired = json!({"conditions": conditions});
+        if schema == ClassSchema::WithFeatures {
+            let features: Vec<_> = features.iter().map(|name| json!({"name": name})).collect();
+            is_current &= status.is_some_and(|status| status.supported_features == features);
+            desired[SUPPORTED_FEATURES] = features.into();
+        }
+
+        (!is_current).then(|| WriteTask::ApplyStatus {
             object: key.clone(),
             body: json!({
                 "apiVersion": "gateway.networking.k8s.io/v1", "kind": "GatewayClass",
                 "metadata": {"name": key.name, "uid": class.metadata.uid},
-                "status": {"conditions": conditions, "supportedFeatures": features},
+                "status": desired,
             }),
         })
     }
+}
+
+/// The field of a GatewayClass's status that the standard channel has only since v1.4.
+pub(super) const SUPPORTED_FEATURES: &str = "supportedFeatures";
+
+/// Whether the cluster's GatewayClass CRD takes [`SUPPORTED_FEATURES`].
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(super) enum ClassSchema {
+    WithFeatures,
+    WithoutFeatures,
 }
 
 /// The label selector of the objects that the controller manages. It never changes another object.

@@ -8,7 +8,7 @@ use k8s_openapi::jiff::Timestamp;
 use kinds::{Batch, Event, Kind, Object, ObjectKey};
 use serde_json::{Map, Value, json};
 
-use super::class::Role;
+use super::class::{ClassSchema, Role, SUPPORTED_FEATURES};
 use super::mode::{DeployMode, deploy_mode, parameters};
 use super::objects::{
     Applied, belongs_to_another, is_owned, is_subset, may_apply, selects_its_pods,
@@ -77,6 +77,7 @@ pub struct Reconciler {
     classes: BTreeMap<ObjectKey, Arc<kinds::GatewayClass>>,
     /// Whether a GatewayClass was deleted since the last reconcile.
     class_deleted: bool,
+    class_schema: ClassSchema,
     /// The class defaults ConfigMaps. The oldest one of a class is used.
     defaults: BTreeMap<ObjectKey, Arc<kinds::ConfigMap>>,
     /// The objects that have the managed label.
@@ -104,6 +105,7 @@ impl Reconciler {
             gateways: BTreeMap::new(),
             classes: BTreeMap::new(),
             class_deleted: false,
+            class_schema: ClassSchema::WithFeatures,
             defaults: BTreeMap::new(),
             managed: BTreeMap::new(),
             applied: BTreeMap::new(),
@@ -302,6 +304,16 @@ impl Reconciler {
         }
     }
 
+    /// Returns whether the API server has refused a GatewayClass's status for its list of features. Later ones then have none.
+    pub fn omit_refused_features(&mut self, task: &WriteTask, error: &str) -> bool {
+        let is_refused =
+            task.object().kind == Kind::GatewayClass && error.contains(SUPPORTED_FEATURES);
+        if is_refused {
+            self.class_schema = ClassSchema::WithoutFeatures;
+        }
+        is_refused
+    }
+
     /// Notes that the API server has refused a write, so that the Gateway's status says why.
     pub fn cache_failure(&mut self, task: WriteTask, error: &str) {
         if let WriteTask::Apply { object, body } = task {
@@ -342,7 +354,7 @@ impl Reconciler {
             }
             for (key, class) in &self.classes {
                 if class.spec.controller_name == role.controller() {
-                    tasks.extend(role.class_status(key, class, now));
+                    tasks.extend(role.class_status(key, class, self.class_schema, now));
                 }
             }
         }

@@ -611,3 +611,30 @@ fn with_linkerd_a_waypoint_declares_its_port_and_gets_no_sidecar() {
         );
     }
 }
+
+#[test]
+fn a_class_is_accepted_without_its_features_if_the_crd_lacks_them() {
+    let mut class = json!({"metadata": {"name": "istio-waypoint"}, "spec": {"controllerName": "istio.io/mesh-controller"}});
+    let mut state = Reconciler::new(settings());
+    state.put(Object::GatewayClass(Arc::new(
+        serde_json::from_value(class.clone()).unwrap(),
+    )));
+
+    let refused = state.reconcile(now(), true).remove(0);
+    assert!(!state.omit_refused_features(&refused, "500 : etcdserver: leader changed"));
+    assert!(state.omit_refused_features(
+        &refused,
+        "500 : .status.supportedFeatures: field not declared in schema"
+    ));
+
+    let task = state.reconcile(now(), true).remove(0);
+    let WriteTask::ApplyStatus { body, .. } = &task else {
+        panic!("{task:?}");
+    };
+    assert_eq!(body["status"].get("supportedFeatures"), None);
+    assert_eq!(body["status"]["conditions"][0]["status"], "True");
+
+    class["status"] = body["status"].clone();
+    state.cache_write(task, class);
+    assert_eq!(state.reconcile(now(), true), []);
+}
