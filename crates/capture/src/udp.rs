@@ -245,10 +245,11 @@ impl Sender {
         setsockopt(&socket, sockopt::SndBufForce, &SOCKET_BUFFER)
             .or_else(|_| socket.set_send_buffer_size(SOCKET_BUFFER))?;
 
-        // A raw socket gets a copy of each datagram to its address. No datagram has one of these (RFC 7600, RFC 6666).
+        // A raw socket gets a copy of each datagram to its address. No datagram has one of these (RFC 5771, RFC 6666).
+        // The first is a multicast address, because before Linux 5.17 an IPv4 raw socket cannot bind another foreign one.
         let unused: IpAddr = if family.is_ipv4() {
             socket.set_ip_transparent_v4(true)?;
-            Ipv4Addr::new(192, 0, 0, 8).into()
+            Ipv4Addr::new(233, 252, 0, 8).into()
         } else {
             socket.set_ip_transparent_v6(true)?;
             Ipv6Addr::new(0x100, 0, 0, 0, 0, 0, 0, 1).into()
