@@ -178,6 +178,7 @@ fn execute(arguments: &Arguments, plan: &Plan) -> CommandResult {
         cluster, timeout, ..
     } = arguments;
     disruption::warn_of_excluded_nodes(cluster, plan)?;
+    objects::validate(cluster, &plan.crds)?;
     if arguments.dry_run.is_some() {
         if cluster.find::<Object>(NAMESPACES, NAMESPACE)?.is_some() {
             objects::validate(cluster, &plan.objects)?;

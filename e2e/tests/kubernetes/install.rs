@@ -277,6 +277,48 @@ async fn lists_what_a_guard_would_close(terminal: &Terminal<'_>) -> Result<()> {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_crd_that_the_server_refuses_is_found_before_any_change() -> Result<()> {
+    let cluster = Cluster::pooled().await?;
+    let terminal = Terminal(&cluster);
+    let schema = json!({"type": "object", "x-kubernetes-validations": [{"rule": "isNewer(self)"}]});
+    let crd = json!({
+        "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
+        "metadata": {"name": GRANTS, "annotations": {"api-approved.kubernetes.io": "unapproved"}},
+        "spec": {
+            "group": "gateway.networking.k8s.io", "scope": "Namespaced",
+            "names": {"kind": "ReferenceGrant", "plural": "referencegrants"},
+            "versions": [{"name": "v1", "served": true, "storage": true, "schema": {"openAPIV3Schema": schema}}],
+        },
+    });
+    let file = cluster.dir().join("newer-crd.json");
+    std::fs::write(&file, crd.to_string())?;
+
+    for mode in ["--dry-run", ""] {
+        let line = format!(
+            "install {mode} {NO_NODES} --set crds=false --gateway-api {}",
+            file.display()
+        );
+        terminal.ambient(&line, 2, "undeclared reference to 'isNewer'")?;
+    }
+    ensure!(!terminal.has("namespace/istio-system")?);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+#[ignore = "`.ci/full versions` runs it with each API server and each release of the CRDs"]
+async fn the_chart_installs_with_a_whole_gateway_api() -> Result<()> {
+    let crds = std::env::var("E2E_GATEWAY_API").context("E2E_GATEWAY_API")?;
+    let cluster = Cluster::start().await?;
+    let terminal = Terminal(&cluster);
+
+    let line = format!("install {NO_NODES} --gateway-api {crds}");
+    terminal.ambient(&line, 0, "is applied")?;
+    ensure!(terminal.has("crd/httproutes.gateway.networking.k8s.io")?);
+    ensure!(terminal.has("daemonset/ztunnel")?);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_helm_release_is_left_alone() -> Result<()> {
     let cluster = Cluster::pooled().await?;
     let terminal = Terminal(&cluster);

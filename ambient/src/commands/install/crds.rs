@@ -18,6 +18,7 @@ const GATEWAY_API_VERSION: &str = "v1.6.0";
 const BUNDLE_VERSION: &str = "gateway.networking.k8s.io/bundle-version";
 const CHANNEL: &str = "gateway.networking.k8s.io/channel";
 const EXPERIMENTAL: &str = "experimental";
+const TLS_ROUTES: &str = "tlsroutes.gateway.networking.k8s.io";
 const INSTALLED_BY: &str = "culvert.io/version";
 
 /// Those of the chart's CRDs that may be written.
@@ -72,6 +73,19 @@ pub(super) fn of_gateway_api(cluster: &Cluster, source: Option<&str>) -> Result<
     }
     crds.iter_mut().for_each(objects::mark_as_ours);
     Ok(crds)
+}
+
+/// The Gateway API validates TLSRoutes with a function of CEL that Kubernetes has only since 1.31.
+pub(super) fn omit_unsupported(crds: &mut Vec<Value>, kubernetes_version: &str) {
+    let position = crds.iter().position(|crd| Id::of(crd).name == TLS_ROUTES);
+    if let Some(position) = position
+        && version_numbers(kubernetes_version) < [1, 31, 0]
+    {
+        crds.remove(position);
+        note(
+            "warning: leaving out TLSRoute, which needs Kubernetes 1.31; `ambient upgrade` adds it then",
+        );
+    }
 }
 
 /// The CRDs that only `ambient` has written.

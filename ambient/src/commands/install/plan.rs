@@ -80,7 +80,7 @@ impl Plan {
         }
 
         let target = Target {
-            kubernetes_version: version,
+            kubernetes_version: version.clone(),
             is_upgrade: earlier.is_some(),
             lookup: lookup(cluster.clone()),
         };
@@ -89,6 +89,7 @@ impl Plan {
         plan.crds = crds::of_chart(cluster, plan.crds)?;
         plan.crds
             .extend(crds::of_gateway_api(cluster, gateway_api)?);
+        crds::omit_unsupported(&mut plan.crds, &version);
         Ok(plan)
     }
 
