@@ -98,7 +98,7 @@ impl Environment {
     }
 
     /// `E2E_GATEWAY_API`: a directory with the Gateway API CRDs, for a lab with an API server.
-    pub(crate) fn gateway_api(&self) -> Option<PathBuf> {
+    pub fn gateway_api(&self) -> Option<PathBuf> {
         self.value(GATEWAY_API).map(PathBuf::from)
     }
 

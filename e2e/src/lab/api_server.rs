@@ -192,9 +192,10 @@ async fn deploy(admin: &Admin, layout: Layout) -> Result<()> {
     let mut objects = objects::base_objects(layout)?;
     if let Some(dir) = Environment::from_process().gateway_api() {
         let real = read_crds(&dir).with_context(|| format!("{GATEWAY_API}={}", dir.display()))?;
+        // A kind that this release of the Gateway API lacks gets no stand-in.
         objects.retain(|object| {
             real.iter()
-                .all(|real| real["metadata"]["name"] != object["metadata"]["name"])
+                .all(|real| real["spec"]["group"] != object["spec"]["group"])
         });
         objects.extend(real);
     }

@@ -5,6 +5,7 @@ use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
 use e2e::harness::clients::Client::{Helm, Kubectl};
+use e2e::host::environment::Environment;
 use e2e::kubernetes::Cluster;
 use serde_json::{Value, json};
 
@@ -307,11 +308,13 @@ async fn a_crd_that_the_server_refuses_is_found_before_any_change() -> Result<()
 #[tokio::test(flavor = "multi_thread")]
 #[ignore = "`.ci/full versions` runs it with each API server and each release of the CRDs"]
 async fn the_chart_installs_with_a_whole_gateway_api() -> Result<()> {
-    let crds = std::env::var("E2E_GATEWAY_API").context("E2E_GATEWAY_API")?;
+    let crds = Environment::from_process()
+        .gateway_api()
+        .context("E2E_GATEWAY_API")?;
     let cluster = Cluster::start().await?;
     let terminal = Terminal(&cluster);
 
-    let line = format!("install {NO_NODES} --gateway-api {crds}");
+    let line = format!("install {NO_NODES} --gateway-api {}", crds.display());
     terminal.ambient(&line, 0, "is applied")?;
     ensure!(terminal.has("crd/httproutes.gateway.networking.k8s.io")?);
     ensure!(terminal.has("daemonset/ztunnel")?);
