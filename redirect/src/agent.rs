@@ -8,7 +8,7 @@
 //! ```
 //! Makes no decisions itself. One task runs all steps in sequence; blocking work runs on the blocking thread pool.
 //!
-//! [`enroll`] decides which pods are in the mesh, and [`checkpoint`] keeps their sandboxes on disk. [`processes`] finds
+//! [`crate::enroll`] decides which pods are in the mesh, and [`checkpoint`] keeps their sandboxes on disk. [`processes`] finds
 //! the network namespaces of running pods, and [`netns_check`] verifies them. [`taint`] untaints the node at start-up,
 //! and [`uninstall_check`] decides whether to uninstall on exit.
 
@@ -16,7 +16,6 @@ pub(crate) mod checkpoint;
 mod cluster_view;
 mod cni_add;
 mod cni_del;
-pub(crate) mod enroll;
 mod netns_check;
 pub(crate) mod processes;
 mod rule_check;

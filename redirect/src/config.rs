@@ -13,11 +13,11 @@ use ops::env_vars::{ConfigError, Reader, parse_duration};
 use ops::logging::LogConfig;
 
 pub use self::variables::COMMAND_LINE;
-use crate::agent::enroll::{EnablementSelector, EnrolmentSettings, LinkerdAnnotations};
 use crate::cni::install;
 use crate::cni::install::conflist;
 use crate::cni::install::conflist::{DesiredConfig, InstallMode};
 use crate::cni::plugin::DAEMON_SET;
+use crate::enroll::{EnablementSelector, EnrolmentSettings, LinkerdAnnotations};
 use crate::rules::plan::{Dns, Families, HostOptions};
 use crate::rules::probes::{ProbeMode, ProbeSources};
 

@@ -4,7 +4,8 @@
 //! | module | purpose |
 //! |---|---|
 //! | [`config`], [`app`] | the agent's settings, start-up and shutdown |
-//! | `agent` | reconcile loop, state, enrolment, checkpoints, network namespace discovery |
+//! | `agent` | reconcile loop, state, checkpoints, network namespace discovery |
+//! | `enroll` | which pods are in the mesh |
 //! | [`rules`] | capture plans, and how they are applied: nftables, routes, conntrack, kubelet probes |
 //! | [`cni`] | the CNI plugin, its API to the agent, and its installer |
 //! | [`zds`] | the ZDS server, which hands pods to ztunnel |
@@ -13,13 +14,14 @@
 //! | [`cleanup`] | `redirect cleanup` |
 //! | [`machine`] | `redirect machine`: capture on a machine outside the cluster |
 //!
-//! `rules`, `cni` and `zds` import no other module; `agent` connects them.
+//! `rules`, `cni` and `zds` do not import each other; `agent` connects them.
 
 mod agent;
 pub mod app;
 pub mod cleanup;
 pub mod cni;
 pub mod config;
+mod enroll;
 pub mod machine;
 pub mod preflight;
 pub mod rules;

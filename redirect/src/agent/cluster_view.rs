@@ -3,8 +3,8 @@
 
 use cluster::kinds::{Pod as KubernetesPod, linkerd};
 
-use crate::agent::enroll::PodNetwork;
 use crate::agent::state::{Pod, PodPhase, REDIRECTION_ANNOTATION, Redirection};
+use crate::enroll::PodNetwork;
 
 const DEFAULT_SERVICE_ACCOUNT: &str = "default";
 

@@ -30,7 +30,7 @@ use capture::NetnsId;
 use cluster::kinds::linkerd::annotations::{Annotations, INJECT};
 
 use crate::agent::checkpoint::Sandbox;
-use crate::agent::enroll::{
+use crate::enroll::{
     Enrolment, EnrolmentInput, EnrolmentSettings, Labels, LinkerdAnnotations, PodNetwork, enrolment,
 };
 use crate::rules::nftables::SetMembers;

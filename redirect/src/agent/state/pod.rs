@@ -3,7 +3,7 @@
 
 use std::net::IpAddr;
 
-use crate::agent::enroll::{Labels, PodNetwork};
+use crate::enroll::{Labels, PodNetwork};
 
 /// The fields of a pod on this node that the agent uses.
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -6,7 +6,7 @@ use std::sync::Arc;
 use super::pod::Redirection;
 use super::udp::UdpAnnotation;
 use crate::agent::checkpoint::Sandbox;
-use crate::agent::enroll::ExclusionReason;
+use crate::enroll::ExclusionReason;
 use crate::rules::plan::{CaptureScope, PodOptions};
 
 /// How a pod's traffic should be treated.

@@ -2,7 +2,7 @@
 
 use super::release::ZTUNNEL_TIMEOUT;
 use super::*;
-use crate::agent::enroll::PodNetwork;
+use crate::enroll::PodNetwork;
 use crate::zds::server::{DrainReport, PodAck};
 
 fn labels(mode: &str) -> Labels {

@@ -10,7 +10,7 @@ use capture::NetnsId;
 
 use super::dns_listeners::AckConnection;
 use super::pod::Pod;
-use crate::agent::enroll::Labels;
+use crate::enroll::Labels;
 use crate::rules::plan::Udp;
 
 /// On a pod or its namespace. Only the value `enabled` opts in.
