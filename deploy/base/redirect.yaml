@@ -125,6 +125,11 @@ rules:
   resources: [daemonsets]
   resourceNames: [istio-cni-node]
   verbs: [get]
+# The agent leaves a token of the account below on its node.
+- apiGroups: [""]
+  resources: [serviceaccounts/token]
+  resourceNames: [plugin-istio-cni-node]
+  verbs: [create]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -135,6 +140,34 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: istio-cni}
 subjects:
 - {kind: ServiceAccount, name: istio-cni, namespace: istio-system}
+---
+# While a node's agent is down, the CNI plugin asks whether a new pod is outside the mesh, and lets it start if so.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: plugin-istio-cni-node
+  namespace: istio-system
+  labels: {k8s-app: istio-cni-node}
+automountServiceAccountToken: false
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: plugin-istio-cni-node
+  labels: {k8s-app: istio-cni-node}
+rules:
+- apiGroups: [""]
+  resources: [pods, namespaces]
+  verbs: [get]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: plugin-istio-cni-node
+  labels: {k8s-app: istio-cni-node}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: plugin-istio-cni-node}
+subjects:
+- {kind: ServiceAccount, name: plugin-istio-cni-node, namespace: istio-system}
 ---
 apiVersion: apps/v1
 kind: DaemonSet

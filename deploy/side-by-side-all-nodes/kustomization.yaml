@@ -9,5 +9,5 @@ resources:
 patches:
 - target: {kind: CustomResourceDefinition|Namespace, name: .*\.istio\.io|istio-system}
   patch: '{$patch: delete, apiVersion: v1, kind: Any, metadata: {name: any}}'
-- target: {name: istiod|istiod-clusterrole-istio-system|istio-cni|istio-cni-own-node|istio-cni-node|ztunnel}
+- target: {name: istiod|istiod-clusterrole-istio-system|istio-cni|istio-cni-own-node|istio-cni-node|plugin-istio-cni-node|ztunnel}
   patch: '{$patch: delete, apiVersion: v1, kind: Any, metadata: {name: any}}'

@@ -471,6 +471,11 @@ rules:
   resources: [daemonsets]
   resourceNames: [istio-cni-node-culvert]
   verbs: [get]
+# The agent leaves a token of the account below on its node.
+- apiGroups: [""]
+  resources: [serviceaccounts/token]
+  resourceNames: [plugin-istio-cni-node-culvert]
+  verbs: [create]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -481,6 +486,34 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: istio-cni-culvert}
 subjects:
 - {kind: ServiceAccount, name: istio-cni-culvert, namespace: istio-system}
+---
+# While a node's agent is down, the CNI plugin asks whether a new pod is outside the mesh, and lets it start if so.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: plugin-istio-cni-node-culvert
+  namespace: istio-system
+  labels: {k8s-app: istio-cni-node-culvert}
+automountServiceAccountToken: false
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: plugin-istio-cni-node-culvert
+  labels: {k8s-app: istio-cni-node-culvert}
+rules:
+- apiGroups: [""]
+  resources: [pods, namespaces]
+  verbs: [get]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: plugin-istio-cni-node-culvert
+  labels: {k8s-app: istio-cni-node-culvert}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: plugin-istio-cni-node-culvert}
+subjects:
+- {kind: ServiceAccount, name: plugin-istio-cni-node-culvert, namespace: istio-system}
 ---
 apiVersion: apps/v1
 kind: DaemonSet

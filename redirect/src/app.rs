@@ -5,7 +5,7 @@ use std::time::Duration;
 
 use anyhow::Context;
 use capture::Netns;
-use cluster::{Api, Client, Connection, Directory, Kind, Source, StatusWriter, WatchSpec};
+use cluster::{Api, Connection, Directory, Kind, Source, StatusWriter, WatchSpec};
 use http::StatusCode;
 use ops::admin::{Routes, text};
 use ops::health::Readiness;
@@ -18,6 +18,7 @@ use crate::agent::checkpoint::CheckpointStore;
 use crate::agent::state::{AgentState, NodeOptions};
 use crate::agent::uninstall_check::ExitAction;
 use crate::agent::{self, AgentParts, Host, taint, uninstall_check};
+use crate::cni::lookup::{self, Lookup};
 use crate::cni::server::{PluginServer, wait_until_ready};
 use crate::cni::{api, install};
 use crate::config::{Config, OnExit, SourceConfig};
@@ -56,7 +57,8 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let daemon_set = config.daemon_set.clone();
     let startup_taint = config.startup_taint.clone();
     // Before touching the node, so that a misconfigured source leaves nothing behind.
-    let (source, status, client) = open_cluster(&config).await?;
+    let (source, status, connection) = open_cluster(&config).await?;
+    let client = connection.as_ref().map(Connection::client).transpose()?;
     std::fs::create_dir_all(&config.run_dir)
         .with_context(|| format!("run directory {}", config.run_dir.display()))?;
     let host = Host {
@@ -67,6 +69,9 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
         },
     };
     prepare_host(&host).await?;
+    let token_renewal = connection
+        .map(|connection| publish_lookup(&config, &connection))
+        .transpose()?;
 
     let checkpoints = CheckpointStore::open(&config.run_dir)?;
     let (sandboxes, errors) = checkpoints.load()?;
@@ -142,7 +147,11 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     info!(signal, "agent stops");
     shutdown.start();
     agent.await.context("the agent's loop")?;
-    for server in servers.into_iter().chain(taint_removal) {
+    for server in servers
+        .into_iter()
+        .chain(taint_removal)
+        .chain(token_renewal)
+    {
         server.abort();
     }
     health.abort();
@@ -173,6 +182,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
             if let Some(installed) = installed {
                 installed.remove().context("removing the CNI plugin")?;
             }
+            lookup::remove(&config.run_dir)?;
             program::remove_host(&host_netns).context("removing the host rules")?;
         }
     }
@@ -215,7 +225,9 @@ fn describe_metrics(metrics: &Metrics) {
 }
 
 /// Opens the source of cluster objects and the status writer. Watches only this node's pods and namespace metadata.
-async fn open_cluster(config: &Config) -> anyhow::Result<(Source, StatusWriter, Option<Client>)> {
+async fn open_cluster(
+    config: &Config,
+) -> anyhow::Result<(Source, StatusWriter, Option<Connection>)> {
     const MANAGER: &str = "redirect";
     let kubeconfig = match &config.source {
         SourceConfig::Directory(path) => {
@@ -231,7 +243,27 @@ async fn open_cluster(config: &Config) -> anyhow::Result<(Source, StatusWriter, 
     ];
     let source = Api::open(&connection, watches)?;
     let status = StatusWriter::to_server(connection.client()?, MANAGER)?;
-    Ok((source, status, Some(connection.client()?)))
+    Ok((source, status, Some(connection)))
+}
+
+/// Starts to supply the CNI plugin with what it needs while this agent is down.
+fn publish_lookup(
+    config: &Config,
+    connection: &Connection,
+) -> anyhow::Result<tokio::task::JoinHandle<()>> {
+    let lookup = Lookup {
+        server: connection.server(),
+        token: String::new(),
+        selectors: config.selectors.clone(),
+        linkerd: config.enrolment.linkerd,
+    };
+    let client = connection.client()?;
+    let namespace = config.pod_namespace.clone();
+    let account = format!("plugin-{}", config.daemon_set);
+    let run_dir = config.run_dir.clone();
+    Ok(task::spawn("plugin token", async move {
+        lookup.publish(client, &namespace, &account, &run_dir).await;
+    }))
 }
 
 /// Serves `/healthz` (process is running), `/readyz` (pods can be enrolled) and `/metrics`.

@@ -16,7 +16,7 @@ use cni_plugin::client::{AgentError, call_agent};
 
 use crate::agent::checkpoint::{CheckpointStore, Sandbox};
 use crate::agent::{host_path, processes};
-use crate::cni::{api, install};
+use crate::cni::{api, install, lookup};
 use crate::rules::istio::{HOST_CHAINS, IstioRules, POD_CHAINS};
 use crate::rules::model::Family;
 use crate::rules::plan::{POD_TABLES, TAG_TABLE};
@@ -87,6 +87,7 @@ pub fn run(arguments: &Arguments) -> anyhow::Result<String> {
         install::remove_superseded(net_dir)?;
     }
     checkpoints.remove_all()?;
+    lookup::remove(&arguments.run_dir)?;
     probes::ProbeKey::delete(&arguments.run_dir).context("the probe key")?;
     Ok(summary)
 }

@@ -4,10 +4,11 @@
 //! ```text
 //!  container runtime ──► plugin ──► client ── api, over a Unix socket ──► server ──► agent
 //! ```
-//! `install` copies the plugin to the node and adds it to the runtime's network configuration.
+//! `install` copies the plugin to the node and adds it to the runtime's network configuration. Without an agent, the plugin uses `lookup`.
 
 pub mod api;
 pub(crate) mod install;
+pub(crate) mod lookup;
 pub(crate) mod plugin;
 pub(crate) mod server;
 

@@ -17,9 +17,11 @@ use crate::cni::install;
 use crate::cni::install::conflist;
 use crate::cni::install::conflist::{DesiredConfig, InstallMode};
 use crate::cni::plugin::DAEMON_SET;
-use crate::enroll::{EnablementSelector, EnrolmentSettings, LinkerdAnnotations};
+use crate::enroll::{EnrolmentSettings, LinkerdAnnotations, parse_selectors};
 use crate::rules::plan::{Dns, Families, HostOptions};
 use crate::rules::probes::{ProbeMode, ProbeSources};
+
+const SELECTORS: &str = "AMBIENT_ENABLEMENT_SELECTOR";
 
 #[derive(Debug)]
 pub struct Config {
@@ -30,6 +32,8 @@ pub struct Config {
     pub(crate) health: SocketAddr,
     pub(crate) monitoring: SocketAddr,
     pub(crate) enrolment: EnrolmentSettings,
+    /// The text of its selectors, unless they are the default.
+    pub(crate) selectors: Option<String>,
     pub(crate) dns: Dns,
     /// `probe_key` is unset here. It is filled in once the self-test shows that the kernel can tag probes.
     pub(crate) host: HostOptions,
@@ -76,7 +80,8 @@ impl Config {
     pub fn read(variables: &BTreeMap<String, String>) -> Result<Self, ConfigError> {
         let mut reader = Reader::new(COMMAND_LINE.table, variables);
         let run_dir: PathBuf = reader.parse("CNI_AGENT_RUN_DIR");
-        let enrolment = enrolment(&mut reader);
+        let selectors = reader.text(SELECTORS);
+        let enrolment = enrolment(&mut reader, selectors.as_deref());
         let pod_namespace = reader.text_with_default("POD_NAMESPACE");
         let rule_check_interval = reader.value("RULE_CHECK_INTERVAL", parse_seconds);
         if rule_check_interval < Duration::from_secs(1) {
@@ -107,6 +112,7 @@ impl Config {
             install: install(&mut reader, &run_dir, &enrolment, &pod_namespace),
             run_dir,
             enrolment,
+            selectors,
             pod_namespace,
             daemon_set: reader.parse("DAEMON_SET_NAME"),
             startup_taint: reader.parse("PILOT_NODE_UNTAINT_CONTROLLERS_TAINT_NAME"),
@@ -132,7 +138,7 @@ fn source(reader: &mut Reader<'_>) -> SourceConfig {
     })
 }
 
-fn enrolment(reader: &mut Reader<'_>) -> EnrolmentSettings {
+fn enrolment(reader: &mut Reader<'_>, selectors: Option<&str>) -> EnrolmentSettings {
     let enabled = reader.select_by_bool(
         "LINKERD_INJECT_ENROLS",
         LinkerdAnnotations::SkipAndInject,
@@ -143,10 +149,9 @@ fn enrolment(reader: &mut Reader<'_>) -> EnrolmentSettings {
         excluded_namespaces: reader.list("EXCLUDE_NAMESPACES"),
         ..EnrolmentSettings::default()
     };
-    let name = "AMBIENT_ENABLEMENT_SELECTOR";
-    match reader.text(name).as_deref().map(parse_selectors) {
+    match selectors.map(parse_selectors) {
         Some(Ok(selectors)) => settings.selectors = selectors,
-        Some(Err(cause)) => reader.add_error(name, &cause),
+        Some(Err(cause)) => reader.add_error(SELECTORS, &cause),
         None => {}
     }
     settings
@@ -203,10 +208,6 @@ fn parse_seconds(text: &str) -> Result<Duration, String> {
     text.parse()
         .map(Duration::from_secs)
         .or_else(|_| parse_duration(text))
-}
-
-fn parse_selectors(yaml: &str) -> Result<Vec<EnablementSelector>, String> {
-    serde_saphyr::from_str(yaml).map_err(|cause| cause.to_string())
 }
 
 #[cfg(test)]

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 
 use cluster::kinds::labels::{Requirement, Selector};
 use cluster::kinds::linkerd::annotations::{INJECT, requests_mesh};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 
 const MODE_LABEL: &str = "istio.io/dataplane-mode";
 const SIDECAR_ANNOTATION: &str = "sidecar.istio.io/status";
@@ -70,7 +70,7 @@ pub(crate) struct EnrolmentSettings {
 }
 
 /// Which of Linkerd's annotations apply.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Serialize, Deserialize)]
 pub(crate) enum LinkerdAnnotations {
     None,
     Skip,
@@ -105,6 +105,11 @@ impl Default for EnrolmentSettings {
 pub(crate) struct EnablementSelector {
     pub pod_selector: Selector,
     pub namespace_selector: Selector,
+}
+
+/// Parses the value of `AMBIENT_ENABLEMENT_SELECTOR`.
+pub(crate) fn parse_selectors(yaml: &str) -> Result<Vec<EnablementSelector>, String> {
+    serde_saphyr::from_str(yaml).map_err(|cause| cause.to_string())
 }
 
 /// Hard exclusions first: no label overrides them.

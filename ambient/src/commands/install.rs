@@ -197,7 +197,7 @@ fn execute(arguments: &Arguments, plan: &Plan) -> CommandResult {
         if !check::is_healthy(&findings) {
             return Ok(failure(
                 &findings,
-                "The mesh was not changed. --skip-preflight goes on without these checks, but a node agent that cannot start blocks all new pods on its node.",
+                "The mesh was not changed. --skip-preflight goes on without these checks, but a node agent that cannot start blocks new mesh pods on its node.",
             ));
         }
     }

@@ -13,7 +13,7 @@ use http::header::CONTENT_TYPE;
 use http_body_util::{BodyExt as _, LengthLimitError, Limited};
 use kube::client::Body;
 use kube::config::{KubeConfigOptions, Kubeconfig};
-use serde::Deserialize;
+use serde::{Deserialize, Serialize};
 use serde_json::Value;
 
 const CONNECT_TIMEOUT: Duration = Duration::from_secs(10);
@@ -27,6 +27,15 @@ const MAX_ERROR_BYTES: usize = 256 << 10;
 /// The address of an API server and the credentials for it.
 #[derive(Clone)]
 pub struct Connection(Box<kube::Config>);
+
+/// Where an API server is and how it is recognized, so that another process can connect with a token of its own.
+#[derive(Debug, Clone, Serialize, Deserialize)]
+#[serde(rename_all = "camelCase")]
+pub struct ServerAddress {
+    url: String,
+    roots: Vec<Vec<u8>>,
+    server_name: Option<String>,
+}
 
 /// What a connection trusts and presents. It has no `Debug`, to keep it out of logs.
 #[derive(Clone, Default, PartialEq, Eq)]
@@ -90,6 +99,33 @@ impl Connection {
             config.auth_info.client_key_data = Some(key.into());
         }
         Self::new(config)
+    }
+
+    /// Connects to a server that [`Self::server`] has returned.
+    pub fn with_token(server: ServerAddress, token: String) -> Result<Self, ConnectionError> {
+        let url = server
+            .url
+            .parse()
+            .map_err(|error| ConnectionError::Client {
+                server: server.url.clone(),
+                reason: error_chain(&error),
+            })?;
+        let credentials = Credentials {
+            roots: server.roots,
+            server_name: server.server_name,
+            token: Some(token),
+            client_certificate: None,
+        };
+        Ok(Self::with_credentials(url, credentials))
+    }
+
+    /// The settings without the credentials.
+    pub fn server(&self) -> ServerAddress {
+        ServerAddress {
+            url: self.0.cluster_url.to_string(),
+            roots: self.0.root_cert.clone().unwrap_or_default(),
+            server_name: self.0.tls_server_name.clone(),
+        }
     }
 
     fn new(mut config: kube::Config) -> Self {

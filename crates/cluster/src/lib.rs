@@ -35,7 +35,7 @@ mod source;
 pub mod status;
 
 pub use api::{Api, Key, Resource, Store, Watch, WatchSpec, WatchUpdate, percent_encode};
-pub use client::{Client, Connection, ConnectionError, Credentials, RequestError};
+pub use client::{Client, Connection, ConnectionError, Credentials, RequestError, ServerAddress};
 #[cfg(target_os = "linux")]
 pub use directory::Directory;
 pub use kinds::{

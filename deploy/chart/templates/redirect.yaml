@@ -126,6 +126,11 @@ rules:
   resources: [daemonsets]
   resourceNames: [istio-cni-node{{ $suffix }}]
   verbs: [get]
+# The agent leaves a token of the account below on its node.
+- apiGroups: [""]
+  resources: [serviceaccounts/token]
+  resourceNames: [plugin-istio-cni-node{{ $suffix }}]
+  verbs: [create]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding
@@ -136,6 +141,34 @@ metadata:
 roleRef: {apiGroup: rbac.authorization.k8s.io, kind: Role, name: istio-cni{{ $suffix }}}
 subjects:
 - {kind: ServiceAccount, name: istio-cni{{ $suffix }}, namespace: istio-system}
+---
+# While a node's agent is down, the CNI plugin asks whether a new pod is outside the mesh, and lets it start if so.
+apiVersion: v1
+kind: ServiceAccount
+metadata:
+  name: plugin-istio-cni-node{{ $suffix }}
+  namespace: istio-system
+  labels: {k8s-app: istio-cni-node{{ $suffix }}}
+automountServiceAccountToken: false
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRole
+metadata:
+  name: plugin-istio-cni-node{{ $suffix }}
+  labels: {k8s-app: istio-cni-node{{ $suffix }}}
+rules:
+- apiGroups: [""]
+  resources: [pods, namespaces]
+  verbs: [get]
+---
+apiVersion: rbac.authorization.k8s.io/v1
+kind: ClusterRoleBinding
+metadata:
+  name: plugin-istio-cni-node{{ $suffix }}
+  labels: {k8s-app: istio-cni-node{{ $suffix }}}
+roleRef: {apiGroup: rbac.authorization.k8s.io, kind: ClusterRole, name: plugin-istio-cni-node{{ $suffix }}}
+subjects:
+- {kind: ServiceAccount, name: plugin-istio-cni-node{{ $suffix }}, namespace: istio-system}
 ---
 apiVersion: apps/v1
 kind: DaemonSet

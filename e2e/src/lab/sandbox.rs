@@ -25,7 +25,9 @@ use crate::isolation::launch::{CapabilityGrant, Isolation, Launch};
 use crate::lab::container::BinaryPaths;
 use crate::network::{self, PodAddress, UPLINK};
 use crate::state::{StateDir, read_json, write_json};
-use crate::topology::{IpFamily, IpPair, Layout, Location, Node, POD_PREFIX, PodName, PrimaryCni};
+use crate::topology::{
+    IpFamily, IpPair, Layout, Location, Node, POD_PREFIX, PodName, PrimaryCni, SYSTEM_NAMESPACE,
+};
 
 const PRIMARY_PLUGIN: &str = "lab-primary";
 const IPAM_PLUGIN: &str = "ipam-cni";
@@ -174,6 +176,7 @@ impl SandboxRuntime {
                     "cni_agent_run_dir": self.run_dir(),
                     "ambient_enabled": true,
                     "exclude_namespaces": ["kube-system"],
+                    "pod_namespace": SYSTEM_NAMESPACE,
                     "enablement_selectors": [
                         {"podSelector": {"matchLabels": {"istio.io/dataplane-mode": "ambient"}}},
                         {

@@ -235,15 +235,19 @@ impl Node {
     }
 }
 
-/// Returns a kubeconfig with exactly the permissions that `deploy/base` grants the agent.
-async fn kubeconfig(cluster: &Cluster) -> Result<PathBuf> {
-    let agent = running_pod(
+fn agent_pod() -> Value {
+    running_pod(
         "istio-system",
         "istio-cni-node-a",
         "istio-cni",
         "node-a",
         "10.0.0.1",
-    );
+    )
+}
+
+/// Returns a kubeconfig with exactly the permissions that `deploy/base` grants the agent.
+async fn kubeconfig(cluster: &Cluster) -> Result<PathBuf> {
+    let agent = agent_pod();
     let files = deploy::files()?;
     let granted = files.iter().find(|(name, _)| name == "redirect.yaml");
     let (_, granted) = granted.context("deploy/base has no redirect.yaml")?;
@@ -541,6 +545,42 @@ async fn a_local_pod_is_captured_and_annotated_until_its_label_is_removed() -> R
     node.stop_agent().await?;
     assert_eq!(node.configurations()?, [INSTALLED, PRIMARY]);
     Ok(())
+}
+
+#[tokio::test]
+async fn without_an_agent_a_pod_starts_only_if_the_api_server_says_that_it_is_outside_the_mesh()
+-> Result<()> {
+    let mut node = Node::start(&[]).await?;
+    let file = node.cluster.dir().join("run/pod-lookup.json");
+    node.wait_until("the plugin has a token", async |_| file.exists())
+        .await?;
+    node.stop_agent().await?;
+    // The token outlasts the agent's pod.
+    node.cluster.delete(&agent_pod()).await?;
+
+    let web = pod("web", "10.1.0.1");
+    node.cluster.put(&web).await?;
+    let ip = Ipv4Addr::new(10, 1, 0, 1);
+    let sandbox = Sandbox::new("web", node.uid(&web).await?, ip)?;
+    let refusal = async |node: &Node, sandbox: &Sandbox| {
+        let result = node.plugin("ADD", sandbox).await;
+        result
+            .err()
+            .map(|error| error.to_string())
+            .unwrap_or_default()
+    };
+    let error = refusal(&node, &sandbox).await;
+    assert!(error.contains("the pod is in the mesh"), "{error}");
+
+    node.cluster.put(&shop(false)).await?;
+    node.plugin("ADD", &sandbox).await?;
+    let error = refusal(&node, &Sandbox::new("web", "earlier".to_owned(), ip)?).await;
+    assert!(error.contains("another pod of this name"), "{error}");
+
+    node.cluster.kill()?;
+    let error = refusal(&node, &sandbox).await;
+    assert!(error.contains("asking the API server failed"), "{error}");
+    node.cluster.restart().await
 }
 
 #[tokio::test]

@@ -193,7 +193,7 @@ sections:
     redirect_cni_repaired_total: [counter, "", ""]
     redirect_dns_unanswered_pods: [gauge, "", "Pods whose DNS is not captured, because ztunnel does not listen there."]
     redirect_drift_repaired_total: [counter, where, "`where` is `pod` or `node`."]
-    redirect_failures_total: [counter, step, "`capture`, `release`: a pod joins or leaves. `annotate`: its annotation. `remember`: its checkpoint. `resolver`: the check for a DNS listener. `check`: the periodic rule check. `host`: the node's probe sets. `canary`: the capture self-test. `takeover`: deleting Istio's rules."]
+    redirect_failures_total: [counter, step, "`capture`, `release`: a pod joins or leaves. `annotate`: its annotation. `remember`: its checkpoint. `token`: the renewal of the CNI plugin's token. `resolver`: the check for a DNS listener. `check`: the periodic rule check. `host`: the node's probe sets. `canary`: the capture self-test. `takeover`: deleting Istio's rules."]
     redirect_istio_rules_removed_total: [counter, where, ""]
     redirect_plugin_refused_total: [counter, reason, "Invalid requests of the CNI plugin. `body`, `timeout`: the body could not be read. `json`: it is invalid. `path`: an unknown route."]
     redirect_sandboxes_found_total: [counter, "", ""]

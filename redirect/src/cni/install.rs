@@ -3,8 +3,7 @@
 //! place.
 //!
 //! [`conflist`] computes the changes; this module reads, watches and writes the directories. It is level-triggered and
-//! leaves correct files untouched. Files are replaced atomically by a rename. The plugin calls only the agent, so no
-//! kubeconfig or token is stored on the node.
+//! leaves correct files untouched. Files are replaced atomically by a rename.
 
 mod conflict_backoff;
 pub(crate) mod conflist;

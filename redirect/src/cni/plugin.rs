@@ -2,16 +2,16 @@
 //! The CNI plugin. Forwards each new pod to the node agent, and lets it start only after the agent responds with
 //! success.
 //!
-//! The plugin makes no enrolment decisions. It skips only what can never be in the mesh: non-Kubernetes containers,
-//! excluded namespaces and the agent's own pods. It fails closed: without a response ADD fails, so a mesh pod never
-//! starts uncaptured.
+//! It skips what can never be in the mesh: non-Kubernetes containers, excluded namespaces and the mesh's own pods. If the
+//! agent fails, a pod starts only after a [`lookup`] has shown that it is outside the mesh. So a mesh pod never starts
+//! uncaptured.
 
 #[doc(hidden)]
 pub mod fuzzing;
 
 use std::collections::BTreeMap;
 use std::net::IpAddr;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
@@ -23,11 +23,14 @@ use cni_plugin::{
 use serde::Deserialize;
 use serde_json::{Value, json};
 
-use crate::cni::api;
 use crate::cni::api::{AddReply, AddRequest, DelRequest, GcRequest, PodAddress, PodIp};
+use crate::cni::{api, lookup};
 
 /// The default name of the agent's DaemonSet, whose pods must start while no agent runs.
 pub(crate) const DAEMON_SET: &str = "istio-cni-node";
+
+/// The workloads that a mesh needs to recover. The agent's default name also lets Istio's agent replace ours.
+const OWN_WORKLOADS: [&str; 3] = [DAEMON_SET, "istiod", "ztunnel"];
 
 const DEFAULT_RUN_DIR: &str = "/var/run/istio-cni";
 const DEFAULT_EXCLUDED: &str = "kube-system";
@@ -92,29 +95,31 @@ fn default_excluded() -> Option<Vec<String>> {
 }
 
 impl PluginConfig {
-    fn socket(&self) -> PathBuf {
+    fn run_dir(&self) -> &Path {
         self.cni_agent_run_dir
-            .clone()
-            .unwrap_or_else(|| DEFAULT_RUN_DIR.into())
-            .join(api::SOCKET)
+            .as_deref()
+            .unwrap_or(Path::new(DEFAULT_RUN_DIR))
+    }
+
+    fn socket(&self) -> PathBuf {
+        self.run_dir().join(api::SOCKET)
     }
 
     /// Whether the pod starts without a call to the agent.
     fn skips(&self, pod: &PodArgs<'_>) -> bool {
-        // Also match the default name, so that Istio's agent can start when it replaces ours.
-        let mut agents = self
+        let mut workloads = self
             .daemon_set_name
             .as_deref()
             .into_iter()
-            .chain([DAEMON_SET]);
-        let is_agent = self.pod_namespace.as_deref() == Some(pod.namespace)
-            && agents.any(|name| pod.name.starts_with(&format!("{name}-")));
+            .chain(OWN_WORKLOADS);
+        let is_own = self.pod_namespace.as_deref() == Some(pod.namespace)
+            && workloads.any(|name| pod.name.starts_with(&format!("{name}-")));
         let excluded = self
             .exclude_namespaces
             .iter()
             .flatten()
             .any(|namespace| namespace == pod.namespace);
-        is_agent || excluded || self.ambient_enabled == Some(false)
+        is_own || excluded || self.ambient_enabled == Some(false)
     }
 
     /// The previous plugin's result, converted to the requested CNI version.
@@ -139,11 +144,16 @@ fn add(environment: &BTreeMap<String, String>, stdin: &[u8]) -> Result<String, C
             ),
             details: cause,
         };
-        let reply = call_add(&config, &body).map_err(|cause| not_ready(cause.to_string()))?;
-        // Istio's agent responds with an empty body.
-        if !reply.is_empty() {
-            serde_json::from_slice::<AddReply>(&reply)
-                .map_err(|cause| not_ready(format!("invalid response from the agent: {cause}")))?;
+        match call_add(&config, &body) {
+            // Istio's agent responds with an empty body.
+            Ok(reply) if reply.is_empty() => {}
+            Ok(reply) => {
+                serde_json::from_slice::<AddReply>(&reply).map_err(|cause| {
+                    not_ready(format!("invalid response from the agent: {cause}"))
+                })?;
+            }
+            Err(cause) => lookup::confirm_outside_mesh(config.run_dir(), &request)
+                .map_err(|reason| not_ready(format!("{cause}; {reason}")))?,
         }
     }
     Ok(config.result())

@@ -44,7 +44,11 @@ pub(crate) fn preflight(QueryResult { target, result }: &QueryResult<Report>) ->
 pub(crate) fn placement(pods: &MeshPods) -> Vec<Finding> {
     let mut findings = Vec::new();
     for (component, pods, effect) in [
-        ("node agent", &pods.agents, "pods cannot start there"),
+        (
+            "node agent",
+            &pods.agents,
+            "the mesh's pods cannot start there",
+        ),
         (
             "ztunnel",
             &pods.ztunnels,
@@ -141,7 +145,7 @@ mod tests {
         assert_eq!(placed("ab", "ab", "aAb"), "");
         assert_eq!(
             placed("ab", "aB", "ab"),
-            "nodes\n  FAIL  the node agent on b is not ready, so pods cannot start there\n"
+            "nodes\n  FAIL  the node agent on b is not ready, so the mesh's pods cannot start there\n"
         );
         assert!(placed("ab", "ab", "Ab").contains("FAIL  the ztunnel on a "));
     }
