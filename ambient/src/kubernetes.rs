@@ -94,6 +94,14 @@ impl Pod {
         conditions.any(|condition| condition.kind == "Ready" && condition.status == "True")
     }
 
+    /// Whether the scheduler has found no room for it.
+    pub(crate) fn is_unschedulable(&self) -> bool {
+        let mut conditions = self.status.conditions.iter();
+        conditions.any(|condition| {
+            condition.kind == "PodScheduled" && condition.reason == "Unschedulable"
+        })
+    }
+
     pub(crate) fn has_ended(&self) -> bool {
         matches!(&*self.status.phase, "Succeeded" | "Failed")
     }

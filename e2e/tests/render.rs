@@ -272,7 +272,16 @@ fn a_platform_sets_the_node_directories_unless_overridden() -> Result<()> {
     let [net, bin, netns] = ["cni-net", "cni-bin", "netns"]
         .map(|volume| format!("{AGENT}/volumes/{volume}/hostPath/path"));
     let k3s = json!("/var/lib/rancher/k3s/agent/etc/cni/net.d");
-    check(&["platform=eks"], &[])?;
+    let no_fargate = json!({"nodeAffinity": {"requiredDuringSchedulingIgnoredDuringExecution": {"nodeSelectorTerms": [
+        {"matchExpressions": [{"key": "eks.amazonaws.com/compute-type", "operator": "NotIn", "values": ["fargate"]}]}
+    ]}}});
+    check(
+        &["platform=eks"],
+        &[
+            (&format!("{AGENT}/affinity"), no_fargate.clone()),
+            (&format!("{ZTUNNEL}/affinity"), no_fargate),
+        ],
+    )?;
     check(&["platform=aks"], &[])?;
     check(&["platform=gke"], &[(&bin, json!("/home/kubernetes/bin"))])?;
     check(

@@ -10,6 +10,20 @@
 {{- end }}
 {{- end }}
 
+{{- /* The arguments are the settings and a DaemonSet's `affinity`. A Fargate node runs no DaemonSets, so a pod for it would stay
+pending and hold up every rollout. */ -}}
+{{- define "culvert.daemonSetAffinity" -}}
+{{- if last . }}
+      affinity: {{ toJson (last .) }}
+{{- else if (first .).eks }}
+      affinity:
+        nodeAffinity:
+          requiredDuringSchedulingIgnoredDuringExecution:
+            nodeSelectorTerms:
+            - matchExpressions: [{key: eks.amazonaws.com/compute-type, operator: NotIn, values: [fargate]}]
+{{- end }}
+{{- end }}
+
 {{- /* The argument is the workload's `tolerations`. Without any, it runs on every node. */ -}}
 {{- define "culvert.daemonSetTolerations" -}}
 {{- with . }}

@@ -70,6 +70,7 @@ release replaces with its own. */ -}}
   "labelledNodes" (and $sideBySide (not .Values.allNodes))
   "revisions" (join "," $revisions)
   "openshift" (eq $platform "openshift")
+  "eks" (eq $platform "eks")
   "folders" $folders
   "hostNetwork" (ne (toString .Values.cni.hostNetwork) "false")
   "healthPort" (.Values.cni.healthPort | default 8000)

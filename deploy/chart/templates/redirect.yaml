@@ -192,9 +192,7 @@ spec:
         {{- end }}
       annotations: {{ mergeOverwrite (dict "prometheus.io/scrape" "true" "prometheus.io/port" (toString $settings.metricsPort)) (.Values.cni.podAnnotations | default dict) | toJson }}
     spec:
-      {{- with .Values.cni.affinity }}
-      affinity: {{ toJson . }}
-      {{- end }}
+      {{- include "culvert.daemonSetAffinity" (list $settings .Values.cni.affinity) }}
       serviceAccountName: istio-cni{{ $suffix }}
       priorityClassName: {{ .Values.cni.priorityClassName | default "system-node-critical" | quote }}
       # The agent programs the host's rules, and its own start must not depend on a CNI plugin.

@@ -39,9 +39,6 @@ spec:
         {{- end }}
       annotations: {{ mergeOverwrite (dict "prometheus.io/scrape" "true" "prometheus.io/port" "15020") (.Values.ztunnel.podAnnotations | default dict) | toJson }}
     spec:
-      {{- with .Values.ztunnel.affinity }}
-      affinity: {{ toJson . }}
-      {{- end }}
       serviceAccountName: ztunnel{{ $suffix }}
       priorityClassName: {{ .Values.ztunnel.priorityClassName | default "system-node-critical" | quote }}
       {{- with .Values.ztunnel.dnsPolicy }}
@@ -60,6 +57,8 @@ spec:
           requiredDuringSchedulingIgnoredDuringExecution:
             nodeSelectorTerms:
             - matchExpressions: [{key: culvert.io/ztunnel, operator: In, values: [both, culvert]}]
+      {{- else }}
+      {{- include "culvert.daemonSetAffinity" (list $settings .Values.ztunnel.affinity) }}
       {{- end }}
       # Pods of the mesh may run on any node.
       {{- include "culvert.daemonSetTolerations" .Values.ztunnel.tolerations }}

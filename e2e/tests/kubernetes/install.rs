@@ -4,6 +4,7 @@
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
+use e2e::handle::{HANG_TIMEOUT, eventually};
 use e2e::harness::clients::Client::{Helm, Kubectl};
 use e2e::host::environment::Environment;
 use e2e::kubernetes::Cluster;
@@ -319,6 +320,47 @@ async fn the_chart_installs_with_a_whole_gateway_api() -> Result<()> {
     ensure!(terminal.has("crd/httproutes.gateway.networking.k8s.io")?);
     ensure!(terminal.has("daemonset/ztunnel")?);
     Ok(())
+}
+
+fn node(name: &str, system: &str) -> Value {
+    json!({"apiVersion": "v1", "kind": "Node", "metadata": {"name": name, "labels": {"kubernetes.io/os": system}}})
+}
+
+/// Acts as the scheduler or a kubelet: waits for the pod with this label, and sets its status.
+fn set_pod_status(terminal: &Terminal<'_>, selector: &str, status: &Value) -> Result<()> {
+    let pod = eventually(selector, HANG_TIMEOUT, || {
+        let name = terminal.kubectl(&format!("get pods --selector {selector} --output name"))?;
+        ensure!(!name.is_empty(), "there is no pod");
+        Ok(name)
+    })?;
+    let patch = json!({"status": status});
+    terminal
+        .kubectl(&format!(
+            "patch {pod} --subresource status --type merge --patch {patch}"
+        ))
+        .map(drop)
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn nodes_that_cannot_run_the_preflight_are_reported_and_block_nothing() -> Result<()> {
+    let mut cluster = Cluster::start().await?;
+    cluster.start_controllers()?;
+    for node in [node("full", "linux"), node("other", "windows")] {
+        cluster.put(&node).await?;
+    }
+    let terminal = Terminal(&cluster);
+
+    let no_room = json!({"conditions": [{"type": "PodScheduled", "status": "False", "reason": "Unschedulable"}]});
+    std::thread::scope(|scope| {
+        let scheduler =
+            scope.spawn(|| set_pod_status(&terminal, "app=culvert-preflight", &no_room));
+        terminal.ambient(
+            "install --no-wait --gateway-api none --set image.registry=r.example,crds=false",
+            0,
+            "full or run no node agent: full, other",
+        )?;
+        scheduler.join().unwrap()
+    })
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -2,6 +2,8 @@
 //! Update strategies, autoscaling, and where the pods are scheduled.
 
 use anyhow::Result;
+use cluster::kinds::placement::{Node, Placement};
+use serde::Deserialize as _;
 use serde_json::{Value, json};
 
 use super::{AGENT, ISTIOD_POD, ZTUNNEL, check, helm};
@@ -128,5 +130,31 @@ fn the_start_up_taint_is_renamed_everywhere() -> Result<()> {
             "ValidatingAdmissionPolicy /istio-cni-own-node",
         ]
     );
+    Ok(())
+}
+
+#[test]
+fn on_eks_no_daemon_set_runs_on_fargate() -> Result<()> {
+    let node = |labels| Node::deserialize(json!({"metadata": {"labels": labels}}));
+    let instance = node(json!({"kubernetes.io/os": "linux"}))?;
+    let fargate =
+        node(json!({"kubernetes.io/os": "linux", "eks.amazonaws.com/compute-type": "fargate"}))?;
+
+    let objects = helm(&[
+        "platform=eks,ipam.enabled=true,ipam.l2announcements.enabled=true,ipam.bgpControlPlane.enabled=true",
+    ])?;
+    let daemon_sets = Vec::from_iter(
+        objects
+            .iter()
+            .filter(|(name, _)| name.starts_with("DaemonSet ")),
+    );
+    assert_eq!(daemon_sets.len(), 5);
+    for (name, daemon_set) in daemon_sets {
+        let placement = Placement::deserialize(&daemon_set["spec"]["template"]["spec"])?;
+        assert!(
+            placement.admits(&instance) && !placement.admits(&fargate),
+            "{name}"
+        );
+    }
     Ok(())
 }

@@ -1,12 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Runs `redirect preflight` on every node, in a temporary DaemonSet with the node agent's image, mounts and capabilities.
 
+use std::collections::BTreeSet;
 use std::time::{Duration, Instant};
 
 use admin_api::preflight::{CNI_CONFIGURATION, Report};
 use chart::NAMESPACE;
+use kinds::placement::Node;
 use serde_json::{Value, json};
 
+use super::disruption::NODES;
 use super::objects::{self, Id};
 use super::plan::Plan;
 use super::rollout::{self, POLL_INTERVAL, Rollout};
@@ -21,13 +24,6 @@ use crate::output::note;
 
 const NAME: &str = "culvert-preflight";
 const RBAC: &str = "rbac.authorization.k8s.io/v1";
-/// A container that waits for one of these reasons will not start by itself.
-const STUCK: [&str; 4] = [
-    "ImagePullBackOff",
-    "ErrImageNeverPull",
-    "InvalidImageName",
-    "CrashLoopBackOff",
-];
 
 /// The temporary objects, which an interrupted run leaves behind.
 pub(super) fn ids() -> [Id; 4] {
@@ -59,17 +55,18 @@ pub(super) fn run(
 
 fn collect(cluster: &Cluster, plan: &Plan, timeout: Duration) -> Result<Vec<Finding>, Error> {
     let [.., daemon_set] = ids();
-    let is_stuck = |rollout: &Rollout| {
-        rollout
-            .pods
-            .iter()
-            .filter_map(Pod::waiting)
-            .any(|state| STUCK.contains(&&*state.reason))
+    let has_run = |rollout: &Rollout| {
+        rollout.has_all_pods()
+            && rollout
+                .pods
+                .iter()
+                .all(|pod| pod.is_ready() || pod.is_unschedulable())
     };
-    let rollout = rollout::watch(cluster, &daemon_set, timeout, |rollout| {
-        rollout.is_complete() || is_stuck(rollout)
+    let mut rollout = rollout::watch(cluster, &daemon_set, timeout, |rollout| {
+        has_run(rollout) || rollout.pods.iter().any(rollout::is_stuck)
     })?;
-    if !rollout.is_complete() {
+    if !has_run(&rollout) {
+        rollout.pods.retain(|pod| !pod.is_unschedulable());
         return Ok(rollout.failures(cluster, "preflight"));
     }
     if rollout.pods.is_empty() {
@@ -81,7 +78,8 @@ fn collect(cluster: &Cluster, plan: &Plan, timeout: Duration) -> Result<Vec<Find
         )]);
     }
 
-    let mut findings = Vec::new();
+    rollout.pods.retain(Pod::is_ready);
+    let mut findings = Vec::from_iter(unchecked_nodes(cluster, &rollout.pods)?);
     for (pod, report) in rollout.pods.iter().zip(concurrently(&rollout.pods, |pod| {
         report(cluster, pod, timeout)
     })) {
@@ -112,6 +110,24 @@ fn collect(cluster: &Cluster, plan: &Plan, timeout: Duration) -> Result<Vec<Find
         ));
     }
     Ok(findings)
+}
+
+/// A warning that names the nodes without one of these pods.
+fn unchecked_nodes(cluster: &Cluster, pods: &[Pod]) -> Result<Option<Finding>, Error> {
+    let checked = BTreeSet::from_iter(pods.iter().map(|pod| &*pod.spec.node_name));
+    let nodes: Vec<Node> = cluster.items(NODES)?;
+    let unchecked = Vec::from_iter(
+        nodes
+            .iter()
+            .map(Node::name)
+            .filter(|name| !checked.contains(name)),
+    );
+
+    let message = format!(
+        "these nodes are unchecked, because they are full or run no node agent: {}",
+        unchecked.join(", ")
+    );
+    Ok((!unchecked.is_empty()).then(|| Finding::new("preflight", Level::Warning, message)))
 }
 
 /// The pod's log is empty until its checks have ended.

@@ -15,6 +15,14 @@ use crate::output::note;
 
 pub(super) const POLL_INTERVAL: Duration = Duration::from_secs(1);
 
+/// A container that waits for one of these reasons will not start by itself.
+const STUCK: [&str; 4] = [
+    "ImagePullBackOff",
+    "ErrImageNeverPull",
+    "InvalidImageName",
+    "CrashLoopBackOff",
+];
+
 pub(super) struct Rollout {
     controller: Controller,
     pub(super) pods: Vec<Pod>,
@@ -66,6 +74,11 @@ impl Rollout {
 
     /// An old ztunnel still holds connections, so its pod must be gone too.
     pub(super) fn is_complete(&self) -> bool {
+        self.has_all_pods() && self.pods.iter().all(is_settled)
+    }
+
+    /// Whether it has the desired number of pods, of the current template.
+    pub(super) fn has_all_pods(&self) -> bool {
         let status = &self.controller.status;
         let desired = self
             .controller
@@ -75,7 +88,6 @@ impl Rollout {
         self.is_observed()
             && (status.updated() == desired || self.is_on_delete())
             && self.pods.len() as u64 == desired
-            && self.pods.iter().all(is_settled)
     }
 
     /// At least one failure.
@@ -124,6 +136,11 @@ impl Rollout {
             .map(|message| Finding::new(category, Level::Failure, message))
             .collect()
     }
+}
+
+pub(super) fn is_stuck(pod: &Pod) -> bool {
+    pod.waiting()
+        .is_some_and(|state| STUCK.contains(&&*state.reason))
 }
 
 fn is_settled(pod: &Pod) -> bool {

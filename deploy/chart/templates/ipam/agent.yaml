@@ -125,9 +125,7 @@ spec:
         {{- end }}
       annotations: {{ mergeOverwrite (dict "prometheus.io/scrape" "true" "prometheus.io/port" "9962") ($workload.podAnnotations | default dict) | toJson }}
     spec:
-      {{- with $workload.affinity }}
-      affinity: {{ toJson . }}
-      {{- end }}
+      {{- include "culvert.daemonSetAffinity" (list $settings $workload.affinity) }}
       serviceAccountName: ipam-agent
       priorityClassName: system-node-critical
       # The agent programs the host's routes, and starts before the node has a pod network.

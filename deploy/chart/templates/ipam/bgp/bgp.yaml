@@ -133,9 +133,7 @@ spec:
         {{- end }}
       annotations: {{ mergeOverwrite (dict "prometheus.io/scrape" "true" "prometheus.io/port" "9877") ($workload.podAnnotations | default dict) | toJson }}
     spec:
-      {{- with $workload.affinity }}
-      affinity: {{ toJson . }}
-      {{- end }}
+      {{- include "culvert.daemonSetAffinity" (list $settings $workload.affinity) }}
       serviceAccountName: ipam-bgp
       priorityClassName: system-node-critical
       hostNetwork: true
