@@ -11,7 +11,7 @@
 //! | [`zds`] | the ZDS server, which hands pods to ztunnel |
 //! | [`test_app`] | the application of `ambient connectivity test` |
 //! | [`preflight`] | `redirect preflight` and the capture self-test |
-//! | [`cleanup`] | `redirect cleanup` |
+//! | [`cleanup`], [`uninstall`] | `redirect cleanup` and `redirect uninstall` |
 //! | [`machine`] | `redirect machine`: capture on a machine outside the cluster |
 //!
 //! `rules`, `cni` and `zds` do not import each other; `agent` connects them.
@@ -26,6 +26,7 @@ pub mod machine;
 pub mod preflight;
 pub mod rules;
 pub mod test_app;
+pub mod uninstall;
 pub mod zds;
 
 #[cfg(test)]

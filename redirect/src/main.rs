@@ -7,7 +7,7 @@ use std::time::Duration;
 use anyhow::Context;
 use clap::Parser;
 use redirect::config::{COMMAND_LINE, Config};
-use redirect::{app, cleanup, machine, preflight, test_app};
+use redirect::{app, cleanup, machine, preflight, test_app, uninstall};
 use tracing::error;
 
 fn main() -> ExitCode {
@@ -15,6 +15,7 @@ fn main() -> ExitCode {
     match args.nth(1).as_deref() {
         Some("preflight") => return preflight(),
         Some("cleanup") => return report(cleanup::run(&subcommand_arguments())),
+        Some("uninstall") => return report(uninstall::run(&subcommand_arguments())),
         Some("machine") => return report(machine::run(&subcommand_arguments())),
         Some("test-app") => return report(test_app::run()),
         _ => {}

@@ -11,6 +11,7 @@ mod discovery;
 mod disruption;
 mod gateways;
 mod guards;
+mod node_cleanup;
 mod objects;
 mod plan;
 mod platform;

@@ -364,6 +364,39 @@ async fn nodes_that_cannot_run_the_preflight_are_reported_and_block_nothing() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn an_uninstall_fails_until_a_node_without_an_agent_is_cleaned() -> Result<()> {
+    let mut cluster = Cluster::start().await?;
+    cluster.start_controllers()?;
+    let terminal = Terminal(&cluster);
+    terminal.apply("install --set crds=false", 0, "is applied")?;
+    for node in [node("broken", "linux"), node("other", "windows")] {
+        cluster.put(&node).await?;
+    }
+    let uninstall = |status: Value, code, expected| {
+        std::thread::scope(|scope| {
+            let kubelet = scope.spawn(|| set_pod_status(&terminal, "app=culvert-cleanup", &status));
+            terminal.ambient("uninstall", code, expected)?;
+            kubelet.join().unwrap()
+        })
+    };
+
+    let container = json!({
+        "name": "install-cni", "image": "", "imageID": "", "ready": false, "restartCount": 0,
+        "state": {"waiting": {"reason": "ImagePullBackOff"}},
+    });
+    uninstall(
+        json!({"containerStatuses": [container]}),
+        1,
+        "broken is not cleaned: ImagePullBackOff",
+    )?;
+    ensure!(terminal.has("secret/culvert-install")? && !terminal.has("daemonsets")?);
+
+    uninstall(json!({"phase": "Succeeded"}), 0, "The mesh is uninstalled")?;
+    ensure!(!terminal.has("secrets,pods")?);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn a_helm_release_is_left_alone() -> Result<()> {
     let cluster = Cluster::pooled().await?;
     let terminal = Terminal(&cluster);

@@ -50,7 +50,7 @@ struct Node {
     // Fields are dropped in this order.
     agent: Child,
     ztunnel: tokio::task::JoinHandle<()>,
-    _netns: Netns,
+    netns: Netns,
 }
 
 impl Drop for Node {
@@ -113,7 +113,7 @@ impl Node {
             messages,
             agent,
             ztunnel: tokio::spawn(fake_ztunnel(socket, sender)),
-            _netns: netns,
+            netns,
         };
         node.wait_until("the agent is ready", async |node| {
             get(node.health, "/readyz")
@@ -581,6 +581,26 @@ async fn without_an_agent_a_pod_starts_only_if_the_api_server_says_that_it_is_ou
     let error = refusal(&node, &sandbox).await;
     assert!(error.contains("asking the API server failed"), "{error}");
     node.cluster.restart().await
+}
+
+#[tokio::test]
+async fn the_uninstall_command_cleans_a_node_only_after_its_agent_has_stopped() -> Result<()> {
+    let mut node = Node::start(&[]).await?;
+    let mut uninstall = Command::new(node.programs.join("redirect"));
+    uninstall
+        .arg("uninstall")
+        .env("HOST_NETNS", netns_path(&node.netns))
+        .env("CNI_AGENT_RUN_DIR", node.cluster.dir().join("run"))
+        .env("MOUNTED_CNI_NET_DIR", node.cluster.dir().join("net.d"));
+
+    assert_eq!(uninstall.output()?.status.code(), Some(1));
+    node.stop_agent().await?;
+    assert_eq!(node.configurations()?, [INSTALLED, PRIMARY]);
+
+    let output = uninstall.output()?;
+    assert!(output.status.success(), "{output:?}");
+    assert_eq!(node.configurations()?, [PRIMARY]);
+    Ok(())
 }
 
 #[tokio::test]

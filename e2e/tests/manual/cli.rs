@@ -8,12 +8,13 @@ use anyhow::{Result, ensure};
 use crate::manual::{page, program};
 
 /// The commands whose help is included, with that of their subcommands.
-const COMMANDS: [&str; 7] = [
+const COMMANDS: [&str; 8] = [
     "ambient",
     "e2e",
     "redirect",
     "redirect preflight",
     "redirect cleanup",
+    "redirect uninstall",
     "redirect machine",
     "ipam cleanup",
 ];

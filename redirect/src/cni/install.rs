@@ -87,11 +87,7 @@ impl Settings {
     /// # Errors
     /// An I/O error on a directory or file.
     pub(crate) fn remove(&self) -> Result<bool, InstallError> {
-        let changes = conflist::plan_removal(&read_config_dir(&self.net_dir)?, &self.desired);
-        for change in &changes {
-            apply_change(&self.net_dir, change)?;
-        }
-        Ok(!changes.is_empty())
+        remove(&self.net_dir, &self.desired.owned_file)
     }
 
     /// Moves the plugin from the owned file into the primary plugin's file. Istio's agent would mistake the owned file
@@ -105,6 +101,15 @@ impl Settings {
         }
         self.reconcile()
     }
+}
+
+/// See [`Settings::remove`].
+pub(crate) fn remove(net_dir: &Path, owned_file: &str) -> Result<bool, InstallError> {
+    let changes = conflist::plan_removal(&read_config_dir(net_dir)?, owned_file);
+    for change in &changes {
+        apply_change(net_dir, change)?;
+    }
+    Ok(!changes.is_empty())
 }
 
 /// Removes our entries from the configurations once the entry of Istio's agent is active.

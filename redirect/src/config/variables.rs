@@ -11,6 +11,7 @@ pub const COMMAND_LINE: CommandLine = CommandLine {
             Usage: redirect [OPTIONS] --node-name <VALUE>\n\n\
             `redirect preflight` checks whether this node supports that, and reports what to change if not.\n\
             `redirect cleanup` removes this agent's rules from a node that Istio's agent now serves.\n\
+            `redirect uninstall` removes the CNI plugin from a node that has no agent.\n\
             `redirect machine` captures the traffic of a machine outside the cluster.",
     table: VARIABLES,
 };

@@ -80,7 +80,7 @@ pub(crate) fn primary(files: &CniFiles, mode: InstallMode, owned_file: &str) -> 
         ),
         Ok(file) => {
             let primary = conflist::primary_plugins(&configs, owned_file).join(", ");
-            let state = match conflist::plan_removal(&configs, &desired).is_empty() {
+            let state = match conflist::plan_removal(&configs, owned_file).is_empty() {
                 true => "can be",
                 false => "is",
             };

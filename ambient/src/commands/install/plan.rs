@@ -6,7 +6,7 @@ use std::sync::Mutex;
 
 use chart::{Lookup, Query, Settings, Target, Typing, VERSION, Values};
 use serde::Deserialize;
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::objects::{self, Id};
 use super::record::{Entry, Part, Record};
@@ -45,6 +45,20 @@ impl From<chart::Error> for Error {
 impl Plan {
     pub(super) fn offline(values: Values) -> Result<Self, Error> {
         Self::render(values, Target::offline())
+    }
+
+    /// The objects that this release makes of an install's values.
+    pub(super) fn of_record(cluster: &Cluster, record: &Record) -> Result<Self, Error> {
+        let mut values = record.values.clone();
+        // The chart would otherwise decide this from the control plane, which an uninstall may have deleted.
+        let is_beside_istio = !record.has("DaemonSet", "istio-cni-node");
+        values.set(&format!("sideBySide={is_beside_istio}"), Typing::Inferred)?;
+
+        let target = Target {
+            kubernetes_version: cluster.get::<ServerVersion>("/version")?.git_version,
+            ..Target::offline()
+        };
+        Self::render(values, target)
     }
 
     pub(super) fn new(
@@ -188,6 +202,38 @@ impl Plan {
         }
     }
 
+    /// The pod template of the node agent.
+    pub(super) fn agent_template(&self) -> &Value {
+        let name = format!("istio-cni-node{}", self.settings.suffix);
+        let id = Id::new("apps/v1", "DaemonSet", chart::NAMESPACE, &name);
+        let agent = self.objects.iter().find(|object| Id::of(object) == id);
+        &agent.expect("broken invariant: the chart has a node agent")["spec"]["template"]
+    }
+
+    /// The template of a temporary pod that runs a subcommand with the node agent's image, mounts and capabilities.
+    pub(super) fn agent_command(&self, name: &str, arguments: &[&str]) -> Value {
+        let mut pod = self.agent_template().clone();
+        remove(&mut pod["metadata"]["labels"], &["k8s-app"]);
+        remove(
+            &mut pod["metadata"]["annotations"],
+            &["prometheus.io/scrape"],
+        );
+        pod["metadata"]["labels"]["app"] = name.into();
+
+        // It must fit beside a running agent on a full node, and evict nothing. Beside Istio, no node may have the label yet.
+        let spec = &mut pod["spec"];
+        remove(spec, &["priorityClassName"]);
+        remove(&mut spec["nodeSelector"], &["culvert.io/agent"]);
+        spec["hostNetwork"] = true.into();
+        spec["terminationGracePeriodSeconds"] = 0.into();
+
+        let container = &mut spec["containers"][0];
+        remove(container, &["ports", "readinessProbe", "livenessProbe"]);
+        container["resources"]["requests"] = json!({"cpu": "0", "memory": "0"});
+        container["args"] = arguments.into();
+        pod
+    }
+
     pub(super) fn yaml(&self) -> String {
         let all = [&self.namespace]
             .into_iter()
@@ -220,4 +266,10 @@ fn lookup(cluster: Cluster) -> Lookup {
         }
         Ok(cache[&query].clone())
     })
+}
+
+fn remove(object: &mut Value, keys: &[&str]) {
+    if let Some(fields) = object.as_object_mut() {
+        fields.retain(|key, _| !keys.contains(&key.as_str()));
+    }
 }

@@ -185,33 +185,6 @@ fn manifests(plan: &Plan) -> [Value; 4] {
 }
 
 fn pod(plan: &Plan) -> Value {
-    let agent = Id::new(
-        "apps/v1",
-        "DaemonSet",
-        NAMESPACE,
-        &format!("istio-cni-node{}", plan.settings.suffix),
-    );
-    let agent = plan.objects.iter().find(|object| Id::of(object) == agent);
-    let mut pod =
-        agent.expect("broken invariant: the chart has a node agent")["spec"]["template"].clone();
-    remove(&mut pod["metadata"]["labels"], &["k8s-app"]);
-    remove(
-        &mut pod["metadata"]["annotations"],
-        &["prometheus.io/scrape"],
-    );
-    pod["metadata"]["labels"]["app"] = NAME.into();
-
-    // It must fit beside a running agent on a full node, and evict nothing. Beside Istio, no node has the label yet.
-    let spec = &mut pod["spec"];
-    remove(spec, &["priorityClassName"]);
-    remove(&mut spec["nodeSelector"], &["culvert.io/agent"]);
-    spec["serviceAccountName"] = NAME.into();
-    spec["hostNetwork"] = true.into();
-    spec["terminationGracePeriodSeconds"] = 0.into();
-
-    let container = &mut spec["containers"][0];
-    remove(container, &["ports", "readinessProbe", "livenessProbe"]);
-    container["resources"]["requests"] = json!({"cpu": "0", "memory": "0"});
     let mut arguments = vec![
         "preflight",
         "--host-root=/host",
@@ -223,12 +196,8 @@ fn pod(plan: &Plan) -> Value {
     if !has_pod_network(plan) {
         arguments.push("--in-cluster");
     }
-    container["args"] = arguments.into();
-    pod
-}
 
-fn remove(object: &mut Value, keys: &[&str]) {
-    if let Some(fields) = object.as_object_mut() {
-        fields.retain(|key, _| !keys.contains(&key.as_str()));
-    }
+    let mut pod = plan.agent_command(NAME, &arguments);
+    pod["spec"]["serviceAccountName"] = NAME.into();
+    pod
 }

@@ -8,6 +8,7 @@ use chart::NAMESPACE;
 use clap::Args;
 use serde::Deserialize;
 
+use super::node_cleanup::{self, NodeCleanup};
 use super::objects::{self, Id, Live};
 use super::record::{self, Part, Record};
 use super::{crds, preflight, users};
@@ -17,6 +18,9 @@ use crate::commands::duration;
 use crate::json::parse_leniently;
 use crate::kubernetes::Object;
 use crate::output::{CommandResult, note};
+
+const NOT_CLEANED: &str = "The mesh is stopped, but new pods may not start on these nodes. Run `ambient uninstall` again, or remove \
+    the plugin istio-cni from their CNI configuration (by default the file /etc/cni/net.d/02-istio-cni.conflist) and add --skip-nodes.";
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {
@@ -32,6 +36,9 @@ pub(crate) struct Arguments {
     /// Uninstall although pods or gateways use the mesh
     #[arg(long)]
     force: bool,
+    /// Do not clean the nodes that have no ready node agent
+    #[arg(long)]
+    skip_nodes: bool,
     /// List the objects, and delete nothing
     #[arg(long)]
     dry_run: bool,
@@ -77,9 +84,13 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     }
 
     let mut removal = Removal::default();
+    let mut cleanup = None;
     if let Some(record) = record {
         if !arguments.force {
             refuse_if_in_use(cluster, &record)?;
+        }
+        if !arguments.skip_nodes {
+            cleanup = NodeCleanup::plan(cluster, &record)?;
         }
         removal.add_recorded(arguments, record)?;
     }
@@ -99,10 +110,30 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
                 .iter()
                 .map(|id| format!("Would delete {id}\n")),
         );
-        return Ok((deleted + &kept, ExitCode::SUCCESS));
+        let nodes = cleanup.iter().flat_map(|cleanup| &cleanup.nodes);
+        let cleaned = String::from_iter(nodes.map(|node| format!("Would clean the node {node}\n")));
+        return Ok((deleted + &cleaned + &kept, ExitCode::SUCCESS));
     }
 
     note(format_args!("deleting {} objects", removal.deleted.len()));
+    if let Some(cleanup) = cleanup {
+        // The agents go first, or one that recovers would install the plugin again. A pod on a node that is down never ends.
+        let workloads = Vec::from_iter(
+            removal
+                .deleted
+                .iter()
+                .filter(|id| id.is_workload())
+                .cloned(),
+        );
+        objects::delete(cluster, &workloads, arguments.timeout).unwrap_or_else(note);
+        let failures = cleanup.run(cluster, arguments.timeout)?;
+        if !failures.is_empty() {
+            return Ok(super::failure(&failures, NOT_CLEANED));
+        }
+    }
+    removal
+        .deleted
+        .splice(0..0, node_cleanup::leftovers(cluster)?);
     objects::delete(cluster, &removal.deleted, arguments.timeout)?;
     match &removal.remaining {
         Some(record) => record.write(cluster)?,

@@ -193,9 +193,9 @@ pub(crate) fn primary_plugins(files: &ConfigFiles, owned_file: &str) -> Vec<Stri
 }
 
 /// Computes the changes that remove the plugin from all configurations.
-pub(crate) fn plan_removal(files: &ConfigFiles, desired: &DesiredConfig) -> Vec<FileChange> {
+pub(crate) fn plan_removal(files: &ConfigFiles, owned_file: &str) -> Vec<FileChange> {
     let change_for = |name: &String| {
-        if *name == desired.owned_file || name == STANDALONE_FILE {
+        if name == owned_file || name == STANDALONE_FILE {
             return Some(FileChange::Remove { name: name.clone() });
         }
         remove_plugins(name, parse_file(files, name)?, is_ours)

@@ -244,15 +244,18 @@ fn removal_restores_the_original_configuration() {
         ]);
         let installed = apply(before.clone(), &plan(&before, &desired(mode)).changes);
         assert_ne!(installed, before);
-        let after = apply(installed.clone(), &plan_removal(&installed, &desired(mode)));
+        let after = apply(
+            installed.clone(),
+            &plan_removal(&installed, &desired(mode).owned_file),
+        );
         let read = |files: &ConfigFiles| parse_file(files, "10-bridge.conflist");
         assert_eq!(read(&after), read(&before), "{mode:?}");
         assert_eq!(after.len(), before.len());
-        assert_eq!(plan_removal(&after, &desired(mode)), []);
+        assert_eq!(plan_removal(&after, &desired(mode).owned_file), []);
     }
     let single = config_files(&[("20-ours.conflist", json!({"plugins": [our_entry()]}))]);
     assert_eq!(
-        plan_removal(&single, &desired(InstallMode::Owned)),
+        plan_removal(&single, &desired(InstallMode::Owned).owned_file),
         [remove("20-ours.conflist")]
     );
 }
@@ -319,7 +322,7 @@ fn a_standalone_plugin_needs_no_primary_and_changes_no_other_file() {
         assert_eq!([&file["type"], &file["cniVersion"]], [PLUGIN, "0.3.1"]);
         assert_eq!(plan(&after, &desired).changes, []);
         assert_eq!(
-            apply(after.clone(), &plan_removal(&after, &desired)),
+            apply(after.clone(), &plan_removal(&after, &desired.owned_file)),
             before
         );
     }
