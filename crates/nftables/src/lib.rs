@@ -38,6 +38,8 @@ const ELEMENTS_PER_MESSAGE: usize = 256;
 pub enum NftError {
     #[error("nftables: {operation}: {cause}")]
     Rejected { operation: String, cause: String },
+    #[error("nftables: the kernel lacks the module {}", .0.join(" and "))]
+    MissingModules(Vec<&'static str>),
     #[error("nftables: reading {object}: {cause}")]
     Read { object: &'static str, cause: String },
 }
@@ -144,6 +146,13 @@ pub fn recreate(table: &Table) -> Result<(), NftError> {
     let mut transaction = Transaction::default();
     transaction.put_table(table, PutMode::Recreate);
     transaction.commit()
+}
+
+/// The modules that a table needs and the kernel lacks.
+pub fn missing_modules(table: &Table) -> Vec<&'static str> {
+    let mut transaction = Transaction::default();
+    transaction.put_table(table, PutMode::InPlace);
+    transaction.modules.missing()
 }
 
 /// Installs the table of this name, or deletes it.

@@ -1,6 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! An atomic nftables transaction, sent as one netlink batch.
 
+mod modules;
+
 use std::io;
 use std::net::IpAddr;
 use std::os::fd::AsRawFd as _;
@@ -14,14 +16,17 @@ use nix::sys::socket::{
     sockopt,
 };
 
+use self::modules::UsedModules;
 use super::{NftError, encode_comment, hook_number, inet};
-use crate::expression::lower_in;
+use crate::expression::{Expression, lower_in};
 use crate::model::{BaseChain, Family, Rule, Table};
 
 /// Socket buffer space for one step or its ACK, with a margin.
 const BUFFER_PER_STEP: usize = 2048;
 /// Fits an error reply with the longest message that it may quote.
 const MAX_REPLY_SIZE: usize = 128 << 10;
+/// The name of the table and the chain in [`Transaction::trial`].
+const TRIAL: &str = "culvert-trial";
 const NFTA_LIST_ELEM: u16 = 1;
 const NLMSG_HEADER: usize = 16;
 // The kernel stores these for the nft tool.
@@ -47,6 +52,7 @@ pub(crate) struct ChainPath<'a> {
 pub(crate) struct Transaction {
     chain: nftables::Chained<'static>,
     steps: Vec<(String, Vec<u8>)>,
+    pub(crate) modules: UsedModules,
 }
 
 impl Default for Transaction {
@@ -56,6 +62,7 @@ impl Default for Transaction {
         Self {
             chain,
             steps: Vec::new(),
+            modules: UsedModules::default(),
         }
     }
 }
@@ -153,41 +160,67 @@ impl Transaction {
         rule: &Rule,
         comment: Option<&str>,
     ) {
-        let ChainPath {
-            family,
-            table,
-            chain,
-        } = path;
         let start = self.next_offset();
-        {
-            let mut request = self
-                .chain
-                .request()
-                .set_create()
-                .set_append()
-                .op_newrule_do(family);
-            let mut attributes = request
-                .encode()
-                .push_table_bytes(table.as_bytes())
-                .push_chain_bytes(chain.as_bytes());
-            if let Some(comment) = comment {
-                attributes = attributes.push_userdata(&encode_comment(comment));
-            }
-
-            let mut expressions = attributes.nested_expressions();
-            let buffer = expressions.as_vec_mut();
-            for expression in lower_in(family.nfgen_family, rule) {
-                let element = push_nested_header(buffer, NFTA_LIST_ELEM);
-                expression.encode(buffer);
-                finalize_nested_header(buffer, element);
-            }
-        }
+        self.append_expressions(path, lower_in(path.family.nfgen_family, rule), comment);
         self.record_step(start, || {
+            let ChainPath { table, chain, .. } = path;
             format!(
                 "adding rule {} to chain {chain} of table {table}: {rule}",
                 index + 1
             )
         });
+    }
+
+    fn append_expressions(
+        &mut self,
+        path: ChainPath<'_>,
+        rule: Vec<Expression>,
+        comment: Option<&str>,
+    ) {
+        let ChainPath {
+            family,
+            table,
+            chain,
+        } = path;
+        let mut request = self
+            .chain
+            .request()
+            .set_create()
+            .set_append()
+            .op_newrule_do(family);
+        let mut attributes = request
+            .encode()
+            .push_table_bytes(table.as_bytes())
+            .push_chain_bytes(chain.as_bytes());
+        if let Some(comment) = comment {
+            attributes = attributes.push_userdata(&encode_comment(comment));
+        }
+
+        let mut expressions = attributes.nested_expressions();
+        let buffer = expressions.as_vec_mut();
+        for expression in rule {
+            let element = push_nested_header(buffer, NFTA_LIST_ELEM);
+            expression.encode(buffer);
+            finalize_nested_header(buffer, element);
+            self.modules.add_expression(expression);
+        }
+    }
+
+    /// The kernel's first error for a chain with one rule. The batch has no end, so the kernel discards it.
+    fn trial(base: Option<BaseChain>, rule: Vec<Expression>) -> Option<Errno> {
+        let mut transaction = Self::default();
+        transaction.add_table(TRIAL);
+        transaction.add_chain(TRIAL, TRIAL, base);
+        let path = ChainPath {
+            family: &inet(),
+            table: TRIAL,
+            chain: TRIAL,
+        };
+        transaction.append_expressions(path, rule, None);
+
+        let messages = transaction.chain.finalize();
+        let (errno, _) = exchange(messages.payload(), 3).ok()??;
+        Some(errno)
     }
 
     fn flush_rules(&mut self, table: &str) {
@@ -231,6 +264,7 @@ impl Transaction {
                 .push_table_bytes(table.as_bytes())
                 .push_name_bytes(chain.as_bytes());
             if let Some(base) = base {
+                self.modules.add_chain(base);
                 attributes
                     .nested_hook()
                     .push_num(hook_number(base.hook))
@@ -332,6 +366,12 @@ impl Transaction {
             Ok(Some(error)) => error,
             Err(errno) => (errno, Vec::new()),
         };
+        if errno == Errno::ENOENT
+            && let missing = self.modules.missing()
+            && !missing.is_empty()
+        {
+            return Err(NftError::MissingModules(missing));
+        }
         Err(NftError::Rejected {
             operation: failed_step(&self.steps, &rejected),
             cause: io::Error::from(errno).to_string(),

@@ -11,7 +11,7 @@ const NFTA_DATA_VALUE: u16 = 1;
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub(crate) struct Expression {
-    name: &'static str,
+    pub(crate) name: &'static str,
     pub(super) attributes: Vec<Attribute>,
 }
 
