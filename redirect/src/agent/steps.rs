@@ -134,12 +134,31 @@ impl Agent {
             self.remove_sandbox(sandbox);
             return;
         };
-        match blocking(move || program::has_udp_listeners(&netns)).await {
-            Ok(true) => self
+        let check = move || {
+            let has_listeners = program::has_udp_listeners(&netns)?;
+            has_listeners
+                .then(|| program::missing_udp_modules(&netns))
+                .transpose()
+        };
+        match blocking(check).await {
+            Ok(Some(missing)) if missing.is_empty() => self
                 .parts
                 .state
                 .udp_listeners_checked(sandbox, Udp::Captured),
-            Ok(false) => {
+            Ok(Some(missing)) => {
+                let modules = missing.join(", ");
+                error!(
+                    namespace,
+                    name,
+                    uid,
+                    modules,
+                    "the kernel lacks a module for UDP capture, so the pod receives only replies"
+                );
+                self.parts
+                    .state
+                    .udp_listeners_checked(sandbox, Udp::Blocked);
+            }
+            Ok(None) => {
                 warn!(
                     namespace,
                     name,

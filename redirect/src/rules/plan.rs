@@ -87,6 +87,8 @@ pub enum Dns {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Udp {
     Captured,
+    /// The kernel cannot capture it. No policy could apply, so only replies are received.
+    Blocked,
     Untouched,
 }
 
@@ -158,8 +160,10 @@ pub struct Routing {
 
 pub fn pod_plan(options: &PodOptions) -> PodPlan {
     let mut tables = vec![mangle_table(), nat_table(options), raw_table(options.dns)];
-    if options.udp == Udp::Captured {
-        tables.push(udp::table(options));
+    match options.udp {
+        Udp::Captured => tables.push(udp::table(options)),
+        Udp::Blocked => tables.push(udp::blocking_table(options)),
+        Udp::Untouched => {}
     }
     let routing = families(options.families).map(|family| Routing {
         covers_bound_sockets: options.udp == Udp::Captured,

@@ -175,6 +175,7 @@ impl AgentState {
         let value = match self.rules.get(&pod.uid) {
             Some(rules) if rules.scope == CaptureScope::Everything => match rules.options.udp {
                 Udp::Captured => UdpAnnotation::Enabled,
+                Udp::Blocked => UdpAnnotation::Blocked,
                 Udp::Untouched if self.udp.lacks_sockets(&pod.uid) && is_requested() => {
                     UdpAnnotation::Unavailable
                 }

@@ -35,12 +35,14 @@ pub(crate) enum UdpAnnotation {
     Enabled,
     /// The pod has opted in, but ztunnel has no sockets in it.
     Unavailable,
+    /// The pod has opted in, but the kernel cannot capture UDP.
+    Blocked,
 }
 
 impl UdpAnnotation {
     fn of(pod: &Pod) -> Self {
         let value = pod.annotations.get(UDP_ANNOTATION).map(String::as_str);
-        [Self::Enabled, Self::Unavailable]
+        [Self::Enabled, Self::Unavailable, Self::Blocked]
             .into_iter()
             .find(|state| state.value() == value)
             .unwrap_or(Self::Absent)
@@ -51,6 +53,7 @@ impl UdpAnnotation {
             Self::Absent => None,
             Self::Enabled => Some("enabled"),
             Self::Unavailable => Some("unavailable"),
+            Self::Blocked => Some("blocked"),
         }
     }
 }
@@ -65,7 +68,7 @@ struct PodUdp {
     seen: UdpAnnotation,
     /// The same, or what the agent has written since.
     annotated: UdpAnnotation,
-    /// What ztunnel allows. Before the first check, what an earlier agent has annotated.
+    /// What ztunnel and the kernel allow. Before the first check, what an earlier agent has annotated.
     supported: Udp,
     checked: Option<(NetnsId, AckConnection)>,
 }
@@ -76,10 +79,10 @@ impl UdpCapture {
         let state = self.0.entry(pod.uid.clone()).or_insert(PodUdp {
             seen,
             annotated: seen,
-            supported: if seen == UdpAnnotation::Enabled {
-                Udp::Captured
-            } else {
-                Udp::Untouched
+            supported: match seen {
+                UdpAnnotation::Enabled => Udp::Captured,
+                UdpAnnotation::Blocked => Udp::Blocked,
+                UdpAnnotation::Absent | UdpAnnotation::Unavailable => Udp::Untouched,
             },
             checked: None,
         });

@@ -54,7 +54,32 @@ const LOOPED: &str = "looped";
 const LEAVING: &str = "leaving";
 const RECEIVED: &str = "received";
 
-pub(super) fn table(options: &PodOptions) -> Table {
+/// Drops the datagrams that [`table`] would have passed to ztunnel for a policy decision. It needs no optional module.
+pub(super) fn blocking_table(options: &PodOptions) -> Table {
+    let mut rules = Vec::new();
+    if options.inbound == Inbound::Captured {
+        rules = exemptions(options);
+        rules.extend([
+            rule([Match::Reply], Action::Accept),
+            rule(
+                [Match::Transport(Transport::Udp), Match::FromNetwork],
+                Action::Drop,
+            ),
+        ]);
+    }
+    let input = BaseChain {
+        kind: ChainKind::Filter,
+        hook: Hook::Input,
+        priority: 0,
+    };
+    Table {
+        name: UDP_TABLE,
+        sets: Vec::new(),
+        chains: vec![input.with_rules(rules)],
+    }
+}
+
+pub(crate) fn table(options: &PodOptions) -> Table {
     let is_udp = Match::Transport(Transport::Udp);
     let output = vec![
         rule([is_udp.clone()], Action::Jump(SENT)),

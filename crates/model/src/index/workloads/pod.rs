@@ -150,8 +150,10 @@ impl Component for Pods {
                 check_waypoint_label(state, &name.key(Kind::Pod), &choice, findings);
             }
             super::udp_label::check(|| name.key(Kind::Pod), &pod.labels, findings);
-            if pod.lacks_udp_sockets && pod.phase == PodPhase::Active {
-                super::udp_label::report_unavailable(name.key(Kind::Pod), findings);
+            if let Some(obstacle) = pod.udp_obstacle
+                && pod.phase == PodPhase::Active
+            {
+                super::udp_label::report_obstacle(name.key(Kind::Pod), obstacle, findings);
             }
         }
     }

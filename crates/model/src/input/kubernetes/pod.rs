@@ -48,7 +48,7 @@ pub struct Pod {
     /// Whether it takes UDP in tunnels: the node agent captures that, or the pod terminates them itself and says so.
     pub(crate) captures_udp: bool,
     /// Set if it has opted in, and the node agent cannot capture its UDP.
-    pub(crate) lacks_udp_sockets: bool,
+    pub(crate) udp_obstacle: Option<UdpObstacle>,
     /// The name of its Deployment or other owner.
     pub(crate) workload_name: Arc<str>,
     pub(crate) member: Option<Box<MemberName>>,
@@ -58,6 +58,13 @@ pub struct Pod {
     pub(crate) proxy_config: Option<ProxyConfig>,
     /// None while Linkerd support is off, and for a pod with neither Linkerd's annotations nor its sidecar.
     pub(crate) linkerd: Option<Arc<LinkerdPod>>,
+}
+
+/// Why the node agent cannot capture a pod's UDP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub(crate) enum UdpObstacle {
+    NoSockets,
+    Kernel,
 }
 
 /// A pod's DNS name under a headless Service.
@@ -211,7 +218,11 @@ pub(crate) fn parse(pod: &core::Pod) -> Parsed<Pod> {
         is_draining: ready && meta.deletion_timestamp.is_some(),
         captures_udp: tunnel != Tunnel::None
             && annotation(meta, wellknown::UDP_REDIRECTION) == Some("enabled"),
-        lacks_udp_sockets: annotation(meta, wellknown::UDP_REDIRECTION) == Some("unavailable"),
+        udp_obstacle: match annotation(meta, wellknown::UDP_REDIRECTION) {
+            Some("unavailable") => Some(UdpObstacle::NoSockets),
+            Some("blocked") => Some(UdpObstacle::Kernel),
+            _ => None,
+        },
         workload_name: workload_name(pod, &labels).into(),
         labels: Arc::new(labels),
         member: spec.and_then(member_name),
