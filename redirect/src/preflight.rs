@@ -48,6 +48,9 @@ pub struct Arguments {
     /// How the agent exempts kubelet probes from capture
     #[arg(long, env = "KUBELET_PROBES", value_enum, default_value_t = ProbeMode::Rewritten)]
     kubelet_probes: ProbeMode,
+    /// Also test the capture of UDP
+    #[arg(long, env = "ENABLE_UDP")]
+    udp: bool,
     /// The name of the agent's own network configuration
     #[arg(
         long,
@@ -121,6 +124,9 @@ pub fn run(arguments: &Arguments, settings_error: Option<ConfigError>) -> (Strin
         .into_iter()
         .map(|family| self_test_finding(family, self_test::run(family)))
         .collect();
+    if arguments.udp {
+        findings.push(udp_finding(self_test::udp()));
+    }
     let (probes, finding) = check_probes(arguments.kubelet_probes, self_test::probe);
     findings.push(finding);
     let root = &arguments.host_root;
@@ -206,7 +212,7 @@ fn self_test_finding(family: Family, outcome: Result<(), SelfTestError>) -> Find
         ),
         SelfTestStep::Rules => (
             "the kernel rejects the pod rules",
-            "kernel: CONFIG_NF_TABLES, CONFIG_NF_TABLES_INET, CONFIG_NFT_CT, CONFIG_NFT_NAT, CONFIG_NFT_REDIR, CONFIG_NF_CONNTRACK_ZONES, CONFIG_IP_MULTIPLE_TABLES, CONFIG_IPV6_MULTIPLE_TABLES; as modules: modprobe nf_tables nft_ct nft_redir nft_nat",
+            "kernel: CONFIG_NF_TABLES, CONFIG_NF_TABLES_INET, CONFIG_NFT_CT, CONFIG_NFT_NAT, CONFIG_NFT_REDIR, CONFIG_NF_CONNTRACK_ZONES, CONFIG_IP_MULTIPLE_TABLES, CONFIG_IPV6_MULTIPLE_TABLES; as modules: modprobe -a nf_tables nft_ct nft_redir nft_nat nft_chain_nat, and nft_counter before Linux 5.17",
         ),
         SelfTestStep::Outbound => (
             "outbound traffic is not redirected",
@@ -218,7 +224,7 @@ fn self_test_finding(family: Family, outcome: Result<(), SelfTestError>) -> Find
         ),
         SelfTestStep::OriginalSource => (
             "cannot connect from the original source address",
-            "grant CAP_NET_ADMIN; net.ipv4.conf.all.rp_filter must not be 1 while net.ipv4.conf.all.src_valid_mark is 0",
+            "grant CAP_NET_ADMIN",
         ),
     };
     let change = match family {
@@ -226,6 +232,22 @@ fn self_test_finding(family: Family, outcome: Result<(), SelfTestError>) -> Find
         Family::V6 => format!("{change}; or AMBIENT_IPV6=false for the agent"),
     };
     Finding::problem(check, level, format!("{problem}: {cause}"), change)
+}
+
+fn udp_finding(outcome: Result<(), String>) -> Finding {
+    const CHECK: &str = "capture of UDP";
+    match outcome {
+        Ok(()) => Finding::ok(
+            CHECK,
+            "datagrams pass through ztunnel's sockets in both directions",
+        ),
+        Err(cause) => Finding::problem(
+            CHECK,
+            Level::Failure,
+            cause,
+            "kernel: CONFIG_NFT_TPROXY, CONFIG_NFT_FIB_INET; or udp.enabled=false in the chart",
+        ),
+    }
 }
 
 /// Tests kubelet probes. Returns the mode that the agent would use on this kernel, and the finding.

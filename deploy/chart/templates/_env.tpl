@@ -76,6 +76,10 @@ whose entries replace those of the same name. They come last, so that they can r
 - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
 # Probes keep the node's source address. `rewritten` is Istio's method, and the fallback if the kernel cannot tag.
 - {name: KUBELET_PROBES, value: tagged}
+{{- if (.Values.udp).enabled }}
+# For the preflight.
+- {name: ENABLE_UDP, value: "true"}
+{{- end }}
 {{- with .settings.customTaint }}
 - {name: PILOT_NODE_UNTAINT_CONTROLLERS_TAINT_NAME, value: {{ quote . }}}
 {{- end }}

@@ -4,13 +4,14 @@
 
 use std::collections::BTreeMap;
 use std::io;
-use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::{AsFd, AsRawFd};
 use std::time::{Duration, Instant};
 
 use capture::Netns;
-use capture::contract::PACKET_MARK;
+use capture::contract::{PACKET_MARK, UDP_OUTBOUND_PORT, UDP_PASSED_MARK, UDP_PLAINTEXT_PORT};
 use capture::socket::{self, ListenOptions, original_dst};
+use capture::udp::{Envelope, Sender};
 use futures_util::TryStreamExt;
 use netlink_packet_route::address::{AddressAttribute, AddressFlags};
 use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
@@ -88,6 +89,64 @@ pub(crate) fn run(family: Family) -> Result<(), SelfTestError> {
     .map_err(fail_at(SelfTestStep::Inbound))?;
     check_original_source(&pod, local, node_ip(family))
         .map_err(fail_at(SelfTestStep::OriginalSource))
+}
+
+/// Sends a datagram out of a pod whose UDP is captured, and one into it. Each must reach ztunnel's socket, and its destination from there.
+///
+/// # Errors
+/// The kernel's error, or where a datagram was lost.
+pub(crate) fn udp() -> Result<(), String> {
+    let family = Family::V4;
+    let (node, pod) = create_namespaces().map_err(|error| error.to_string())?;
+    link_namespaces(&node, &pod, family)?;
+    let options = PodOptions {
+        udp: Udp::Captured,
+        ..PodOptions::for_pod(&BTreeMap::new(), Families::V4, Dns::Untouched)
+    };
+    program::apply(&pod, &pod_plan(&options)).map_err(|error| error.to_string())?;
+
+    // The two flows differ in their ports, or the second datagram would be a reply.
+    let bind = |netns: &Netns, ip| netns.enter(|| UdpSocket::bind((ip, 0)))?;
+    let exchange = || -> io::Result<()> {
+        relay(
+            &pod,
+            UDP_OUTBOUND_PORT,
+            &bind(&pod, pod_ip(family))?,
+            &bind(&node, node_ip(family))?,
+        )?;
+        relay(
+            &pod,
+            UDP_PLAINTEXT_PORT,
+            &bind(&node, node_ip(family))?,
+            &bind(&pod, pod_ip(family))?,
+        )
+    };
+    exchange().map_err(|error| error.to_string())
+}
+
+/// Passes one datagram from `client` to `server` as ztunnel does, through its socket on `port`.
+fn relay(pod: &Netns, port: u16, client: &UdpSocket, server: &UdpSocket) -> io::Result<()> {
+    let lost = |place: &str| io::Error::other(format!("a datagram did not reach {place}"));
+    let options = ListenOptions {
+        mark: None,
+        reuse_port: false,
+        v6: false,
+    };
+    let proxy = capture::udp::listen(pod, port, options)?;
+    proxy.set_nonblocking(false)?;
+    for socket in [&proxy, server] {
+        socket.set_read_timeout(Some(CONNECT_TIMEOUT))?;
+    }
+
+    let envelope = Envelope::new(client.local_addr()?, server.local_addr()?);
+    client.send_to(b"?", envelope.destination)?;
+    proxy.recv(&mut [0]).map_err(|_| lost("ztunnel's socket"))?;
+
+    Sender::open(pod, envelope.source.ip(), UDP_PASSED_MARK.value)?.send(envelope, &[b"!"])?;
+    match server.recv_from(&mut [0]) {
+        Ok((_, source)) if source == envelope.source => Ok(()),
+        _ => Err(lost("its destination with its source address")),
+    }
 }
 
 /// Probes a captured pod as the kubelet does. The probe must reach the application directly, with the source address

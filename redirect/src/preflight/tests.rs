@@ -240,3 +240,8 @@ fn strict_security_groups_for_pods_are_reported() {
         assert_eq!(finding.is_some(), reported, "{kind} {mode} {demux}");
     }
 }
+
+#[test]
+fn the_self_test_of_udp_passes_on_this_kernel() {
+    assert_eq!(self_test::udp(), Ok(()));
+}
