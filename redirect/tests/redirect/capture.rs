@@ -4,15 +4,16 @@
 use std::net::{IpAddr, SocketAddr, TcpListener, UdpSocket};
 
 use crate::support::{
-    FAMILIES, NetnsPair, accept, application, assert_no_connection, assert_ping_pong, connect,
-    connect_from_port, connect_marked, loopback, node_ip, options, pod_ip, proxy,
+    FAMILIES, HANG_TIMEOUT, NetnsPair, accept, application, assert_no_connection, assert_ping_pong,
+    connect, connect_from_port, connect_marked, loopback, node_ip, options, pod_ip, proxy,
 };
+use capture::Netns;
 use capture::contract::{NAT_TABLE, PROBE_SOURCE_V4, PROBE_SOURCE_V6};
 use capture::socket::original_dst;
 use redirect::rules::model::{Action, BaseChain, Chain, ChainKind, Family, Hook, Rule, Table};
 use redirect::rules::nftables::{ApplyOutcome, SetMembers};
 use redirect::rules::plan::{
-    Dns, Families, HostOptions, Inbound, POD_TABLES, PodOptions, PodPlan, Skipped, TAG_TABLE,
+    Dns, Families, HostOptions, Inbound, POD_TABLES, PodOptions, PodPlan, Skipped, TAG_TABLE, Udp,
     host_plan, pod_plan, probe_set,
 };
 use redirect::rules::probes::{ProbeKey, ProbeOptions, ProbeSources};
@@ -315,9 +316,7 @@ fn dns_is_captured_when_enabled() {
         .enter(|| UdpSocket::bind("[::]:15053"))
         .unwrap()
         .unwrap();
-    resolver
-        .set_read_timeout(Some(crate::support::HANG_TIMEOUT))
-        .unwrap();
+    resolver.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
     let over_tcp = proxy(&pair.pod, 15053);
     for family in FAMILIES {
         let client = pair
@@ -800,5 +799,36 @@ fn a_netns_lists_its_addresses() {
         assert!(found.contains(&pod_ip(family)));
         assert!(found.contains(&loopback(family)));
         assert!(!found.contains(&node_ip(family)));
+    }
+}
+
+#[test]
+fn a_pod_whose_udp_is_blocked_receives_only_replies() {
+    let pair = NetnsPair::new();
+    let blocked = PodOptions {
+        udp: Udp::Blocked,
+        ..options()
+    };
+    program::apply(&pair.pod, &pod_plan(&blocked)).unwrap();
+
+    for family in FAMILIES {
+        let bind = |netns: &Netns, ip| {
+            let socket = netns.enter(|| UdpSocket::bind((ip, 0))).unwrap().unwrap();
+            socket.set_read_timeout(Some(HANG_TIMEOUT)).unwrap();
+            socket
+        };
+        let application = bind(&pair.pod, pod_ip(family));
+        let server = bind(&pair.node, node_ip(family));
+        let stranger = bind(&pair.node, node_ip(family));
+
+        application
+            .send_to(b"?", server.local_addr().unwrap())
+            .unwrap();
+        let (_, client) = server.recv_from(&mut [0]).unwrap();
+        stranger.send_to(b"x", client).unwrap();
+        server.send_to(b"!", client).unwrap();
+
+        let (_, first) = application.recv_from(&mut [0]).unwrap();
+        assert_eq!(first, server.local_addr().unwrap());
     }
 }
