@@ -78,8 +78,9 @@ pub(crate) fn lower_in(family: u8, rule: &Rule) -> Vec<Expression> {
 /// The expressions of a rule, in order.
 pub(crate) fn lower(rule: &Rule) -> Vec<Expression> {
     let mut exprs = Vec::new();
+    let family = rule.matches.iter().find_map(Match::family);
     for condition in &rule.matches {
-        lower_match(condition, &mut exprs);
+        lower_match(condition, family, &mut exprs);
     }
     if !matches!(rule.action, Action::Jump(_)) {
         exprs.push(expression("counter", []));
@@ -88,7 +89,7 @@ pub(crate) fn lower(rule: &Rule) -> Vec<Expression> {
     exprs
 }
 
-fn lower_match(condition: &Match, exprs: &mut Vec<Expression>) {
+fn lower_match(condition: &Match, rule_family: Option<Family>, exprs: &mut Vec<Expression>) {
     match condition {
         Match::InInterface(name) => {
             exprs.extend([meta(META_IIFNAME), compare(CmpOp::Eq, interface(name))])
@@ -107,8 +108,13 @@ fn lower_match(condition: &Match, exprs: &mut Vec<Expression>) {
         Match::Destination(op, address) => {
             exprs.extend(match_address(*address, Side::Destination, *op))
         }
-        Match::SourceRange(range) => exprs.extend(match_range(*range, Side::Source)),
-        Match::DestinationRange(range) => exprs.extend(match_range(*range, Side::Destination)),
+        Match::SourceRange(range) => exprs.extend(match_range(*range, Side::Source, CmpOp::Eq)),
+        Match::DestinationRange(range) => {
+            exprs.extend(match_range(*range, Side::Destination, CmpOp::Eq))
+        }
+        Match::DestinationOutside(range) => {
+            exprs.extend(match_range(*range, Side::Destination, CmpOp::Ne))
+        }
         Match::SourceIn(set) => exprs.extend(match_set(set.name, set.family, Side::Source)),
         Match::DestinationIn(set) => {
             exprs.extend(match_set(set.name, set.family, Side::Destination))
@@ -211,11 +217,16 @@ fn lower_match(condition: &Match, exprs: &mut Vec<Expression>) {
         Match::Family(family) => exprs.extend(match_family(*family)),
         Match::Tproxy(transport, port) => {
             exprs.extend(match_transport(*transport));
+            // `nft` cannot load a saved rule that has a family if its `tproxy` has none.
+            let family = match rule_family {
+                Some(Family::V4) => libc::NFPROTO_IPV4,
+                Some(Family::V6) => libc::NFPROTO_IPV6,
+                None => libc::NFPROTO_UNSPEC,
+            };
             // family, register of the port
-            let both_families = number(1, libc::NFPROTO_UNSPEC as u32);
             exprs.extend([
                 immediate(port.to_be_bytes().to_vec()),
-                expression("tproxy", [both_families, number(3, REGISTER)]),
+                expression("tproxy", [number(1, family as u32), number(3, REGISTER)]),
             ]);
         }
         Match::InvertPorts => {
@@ -380,13 +391,13 @@ fn match_address(address: IpAddr, side: Side, op: CmpOp) -> impl Iterator<Item =
         .chain([load_address(family, side), compare(op, octets(address))])
 }
 
-fn match_range(range: ipnet::IpNet, side: Side) -> impl Iterator<Item = Expression> {
+fn match_range(range: ipnet::IpNet, side: Side, op: CmpOp) -> impl Iterator<Item = Expression> {
     let family = Family::of(range.addr());
     let mask = match range.netmask() {
         IpAddr::V4(mask) => bitwise_bytes(mask.octets(), [0; 4]),
         IpAddr::V6(mask) => bitwise_bytes(mask.octets(), [0; 16]),
     };
-    let network = compare(CmpOp::Eq, octets(range.network()));
+    let network = compare(op, octets(range.network()));
     let matching = [load_address(family, side), mask, network];
     match_family(family).into_iter().chain(matching)
 }

@@ -10,6 +10,7 @@ use std::net::IpAddr;
 use std::sync::LazyLock;
 
 use crate::expression::{lower, matches_dump};
+use crate::fib::HostAddresses;
 use crate::model::{Chain, ChainId, Rule, SetId, Table};
 use crate::ruleset::{KernelBaseChain, Ruleset};
 use crate::transaction::{ChainPath, PutMode, Transaction};
@@ -26,11 +27,16 @@ pub struct GeneratedTable {
     /// All versions of a table have the same ones, with other rules.
     pub base_chains: Vec<Chain>,
     pub sets: BTreeMap<SetId, BTreeSet<IpAddr>>,
+    /// Set if the kernel has no `fib`, before any chain is added.
+    pub host_addresses: Option<HostAddresses>,
     chains: BTreeMap<ChainId, Vec<Rule>>,
 }
 
 impl GeneratedTable {
-    pub fn add_chain(&mut self, rules: Vec<Rule>) -> ChainId {
+    pub fn add_chain(&mut self, mut rules: Vec<Rule>) -> ChainId {
+        if let Some(addresses) = &self.host_addresses {
+            rules = addresses.expand(&rules);
+        }
         let id = ChainId(digest(Vec::from_iter(rules.iter().map(Rule::to_string))));
         self.chains.insert(id, rules);
         id
@@ -135,8 +141,12 @@ impl GeneratedTable {
         }
     }
 
-    /// Whether the kernel has all its chains and rules. The elements of sets are not compared.
+    /// Whether the kernel has all its chains and rules, for the host's current addresses. The elements of sets are not compared.
     pub fn is_installed(&self, name: &str) -> Result<bool, NftError> {
+        if self.host_addresses != HostAddresses::if_needed()? {
+            return Ok(false);
+        }
+
         let ruleset = Ruleset::read()?;
         let Some(table) = ruleset.tables.get(name).filter(|table| !table.dormant) else {
             return Ok(false);

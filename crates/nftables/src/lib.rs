@@ -9,6 +9,7 @@ pub mod compat;
 pub mod conntrack;
 mod exception;
 mod expression;
+pub mod fib;
 pub mod firewall;
 pub mod forward;
 #[doc(hidden)]
@@ -27,9 +28,9 @@ use std::net::IpAddr;
 use netlink_bindings::nftables::Nfgenmsg;
 
 use crate::expression::{lower, matches_dump};
-use crate::model::{Family, Hook, Set, Table};
+use crate::model::{Action, Family, Hook, Match, Rule, Set, Table, Transport};
 use ruleset::{KernelBaseChain, KernelSet, KernelTable, Ruleset, read_set};
-use transaction::{PutMode, Transaction};
+use transaction::{PutMode, Transaction, UsedModules};
 
 /// Set elements per netlink message. Limited because an attribute's length has 16 bits.
 const ELEMENTS_PER_MESSAGE: usize = 256;
@@ -106,6 +107,7 @@ pub enum ApplyOutcome {
 
 /// Installs `tables`, and deletes the tables named in `owned` that are not among them.
 pub fn apply(tables: &[Table], owned: &[&str]) -> Result<ApplyOutcome, NftError> {
+    let tables = &*fib::for_this_kernel(tables)?;
     let actual = Ruleset::read()?;
     let drift = compare(tables, owned, &actual);
     if drift.is_empty() {
@@ -144,15 +146,25 @@ pub fn apply(tables: &[Table], owned: &[&str]) -> Result<ApplyOutcome, NftError>
 /// Replaces a table with a new one in one transaction. Of the hooks with the same priority, the newest runs first.
 pub fn recreate(table: &Table) -> Result<(), NftError> {
     let mut transaction = Transaction::default();
-    transaction.put_table(table, PutMode::Recreate);
+    for table in &*fib::for_this_kernel(std::slice::from_ref(table))? {
+        transaction.put_table(table, PutMode::Recreate);
+    }
     transaction.commit()
 }
 
-/// The modules that a table needs and the kernel lacks.
-pub fn missing_modules(table: &Table) -> Vec<&'static str> {
-    let mut transaction = Transaction::default();
-    transaction.put_table(table, PutMode::InPlace);
-    transaction.modules.missing()
+/// The modules that these rules need and the kernel lacks.
+pub fn missing_modules(rules: &[Rule]) -> Vec<&'static str> {
+    let mut used = UsedModules::default();
+    for expression in rules.iter().flat_map(lower) {
+        used.add_expression(expression);
+    }
+    used.missing()
+}
+
+/// Whether the kernel lacks `nft_tproxy`.
+pub fn lacks_tproxy() -> bool {
+    let tproxy = Rule::new([Match::Tproxy(Transport::Tcp, 1)], Action::Accept);
+    missing_modules(&[tproxy]).contains(&"nft_tproxy")
 }
 
 /// Installs the table of this name, or deletes it.
@@ -167,7 +179,8 @@ pub fn apply_or_remove(name: &str, table: Option<Table>) -> Result<(), NftError>
 
 /// Returns how the kernel differs from `tables`; empty if it does not.
 pub fn inspect(tables: &[Table], owned: &[&str]) -> Result<Vec<Drift>, NftError> {
-    Ok(compare(tables, owned, &Ruleset::read()?))
+    let tables = fib::for_this_kernel(tables)?;
+    Ok(compare(&tables, owned, &Ruleset::read()?))
 }
 
 /// Which of these tables exist.

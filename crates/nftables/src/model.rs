@@ -133,6 +133,8 @@ pub enum Match {
     Destination(CmpOp, IpAddr),
     SourceRange(IpNet),
     DestinationRange(IpNet),
+    /// The destination has the family of this range, and is not in it.
+    DestinationOutside(IpNet),
     SourceIn(Set),
     DestinationIn(Set),
     SourceInGenerated(SetId),
@@ -245,6 +247,19 @@ impl Rule {
         Self {
             matches: matches.into_iter().collect(),
             action,
+        }
+    }
+}
+
+impl Match {
+    /// The family to which it limits a rule.
+    pub(crate) fn family(&self) -> Option<Family> {
+        match self {
+            Self::Family(family) => Some(*family),
+            Self::SourceRange(range)
+            | Self::DestinationRange(range)
+            | Self::DestinationOutside(range) => Some(Family::of(range.addr())),
+            _ => None,
         }
     }
 }
@@ -374,6 +389,9 @@ impl fmt::Display for Match {
             Self::SourceRange(range) => write!(f, "{} saddr {range}", ip(Family::of(range.addr()))),
             Self::DestinationRange(range) => {
                 write!(f, "{} daddr {range}", ip(Family::of(range.addr())))
+            }
+            Self::DestinationOutside(range) => {
+                write!(f, "{} daddr != {range}", ip(Family::of(range.addr())))
             }
             Self::SourceIn(set) => write!(f, "{} saddr @{}", ip(set.family), set.name),
             Self::DestinationIn(set) => write!(f, "{} daddr @{}", ip(set.family), set.name),

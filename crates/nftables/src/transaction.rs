@@ -16,7 +16,7 @@ use nix::sys::socket::{
     sockopt,
 };
 
-use self::modules::UsedModules;
+pub(crate) use self::modules::UsedModules;
 use super::{NftError, encode_comment, hook_number, inet};
 use crate::expression::{Expression, lower_in};
 use crate::model::{BaseChain, Family, Rule, Table};
@@ -52,7 +52,7 @@ pub(crate) struct ChainPath<'a> {
 pub(crate) struct Transaction {
     chain: nftables::Chained<'static>,
     steps: Vec<(String, Vec<u8>)>,
-    pub(crate) modules: UsedModules,
+    modules: UsedModules,
 }
 
 impl Default for Transaction {

@@ -137,22 +137,20 @@ impl Agent {
         let check = move || {
             let has_listeners = program::has_udp_listeners(&netns)?;
             has_listeners
-                .then(|| program::missing_udp_modules(&netns))
+                .then(|| program::lacks_tproxy(&netns))
                 .transpose()
         };
         match blocking(check).await {
-            Ok(Some(missing)) if missing.is_empty() => self
+            Ok(Some(false)) => self
                 .parts
                 .state
                 .udp_listeners_checked(sandbox, Udp::Captured),
-            Ok(Some(missing)) => {
-                let modules = missing.join(", ");
+            Ok(Some(true)) => {
                 error!(
                     namespace,
                     name,
                     uid,
-                    modules,
-                    "the kernel lacks a module for UDP capture, so the pod receives only replies"
+                    "the kernel lacks the module nft_tproxy, so the pod's UDP is not captured, and it receives only replies"
                 );
                 self.parts
                     .state

@@ -4,7 +4,6 @@
 //! Each call runs on its own thread inside the namespace, because netlink sockets belong to the namespace of the thread
 //! that opens them. Blocking.
 
-use std::collections::BTreeMap;
 use std::io;
 use std::path::PathBuf;
 
@@ -15,7 +14,7 @@ use tracing::{info, warn};
 use crate::rules::istio::{HOST_CHAINS, IptablesError, IstioRules, POD_CHAINS};
 use crate::rules::model::{Family, Table};
 use crate::rules::nftables::{ApplyOutcome, Drift, NftError, SetMembers, SyncOutcome};
-use crate::rules::plan::{Dns, Families, HostOptions, POD_TABLES, PodOptions, PodPlan, TAG_TABLE};
+use crate::rules::plan::{Families, HostOptions, POD_TABLES, PodPlan, TAG_TABLE};
 use crate::rules::routes::RouteError;
 use crate::rules::{conntrack, listeners, nftables, plan, routes};
 
@@ -216,12 +215,9 @@ pub fn has_udp_listeners(netns: &Netns) -> Result<bool, ProgramError> {
     in_netns(netns, || Ok(listeners::has_udp()?))
 }
 
-/// The modules that the kernel lacks for the capture of UDP.
-pub fn missing_udp_modules(netns: &Netns) -> Result<Vec<&'static str>, ProgramError> {
-    let options = PodOptions::for_pod(&BTreeMap::new(), Families::Dual, Dns::Captured);
-    in_netns(netns, move || {
-        Ok(nftables::missing_modules(&plan::udp::table(&options)))
-    })
+/// Whether the kernel lacks `nft_tproxy`.
+pub fn lacks_tproxy(netns: &Netns) -> Result<bool, ProgramError> {
+    in_netns(netns, || Ok(nftables::lacks_tproxy()))
 }
 
 /// How a pod's tables differ from the plan.

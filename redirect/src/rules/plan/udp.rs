@@ -10,14 +10,12 @@
 //! Nothing is translated, so each datagram is captured on its own, also in a flow that is older than the rules. A reply has its
 //! own port, so that ztunnel can authorize its flow without having seen the client. Without ztunnel's sockets, datagrams are dropped.
 
-use std::net::{IpAddr, Ipv6Addr};
-
 use capture::contract::{
     CONNECTION_MARK, Mark, PACKET_MARK, UDP_CAPTURED_MARK, UDP_DELIVERED_MARK,
     UDP_NETWORK_REPLY_PORT, UDP_OUTBOUND_PORT, UDP_PASSED_MARK, UDP_PASSED_REPLY_MARK,
     UDP_PLAINTEXT_PORT, UDP_PLAINTEXT_REPLY_PORT, UDP_REPLY_PORT, UDP_TABLE, UDP_TUNNELLED_FLOW,
 };
-use ipnet::IpNet;
+use nftables::fib::LINK_LOCAL;
 
 use super::{Dns, Families, Inbound, PodOptions, rule};
 use crate::rules::model::{
@@ -45,9 +43,6 @@ const FROM_APPLICATION: Mark = Mark {
     value: UDP_CAPTURED_MARK.value | CONNECTION_MARK.value,
     mask: UDP_CAPTURED_MARK.mask | CONNECTION_MARK.mask,
 };
-
-const LINK_LOCAL: IpNet =
-    IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0xfe80, 0, 0, 0, 0, 0, 0, 0)), 10);
 
 const SENT: &str = "sent";
 const LOOPED: &str = "looped";
@@ -95,8 +90,17 @@ pub(crate) fn table(options: &PodOptions) -> Table {
     let leaves = Match::OutInterface(CmpOp::Ne, "lo".into());
     let postrouting = vec![rule([leaves, is_udp.clone()], Action::Jump(LEAVING))];
     let mut prerouting = vec![rule([has_mark(FROM_APPLICATION)], Action::Jump(LOOPED))];
+    let mut input = Vec::new();
     if options.inbound == Inbound::Captured {
-        prerouting.push(rule([is_udp, Match::FromNetwork], Action::Jump(RECEIVED)));
+        let is_received = [is_udp, Match::FromNetwork];
+        prerouting.push(rule(is_received.clone(), Action::Jump(RECEIVED)));
+
+        // Without `fib`, an address that the pod has got since the last update is not captured. It is closed until the next one.
+        let is_missed = [
+            Match::PacketMark(CmpOp::Ne, UDP_CAPTURED_MARK),
+            Match::UnicastDestination,
+        ];
+        input.push(Rule::new([is_received, is_missed].concat(), Action::Drop));
     }
 
     // After connection tracking, and before the rules for TCP and DNS.
@@ -111,6 +115,7 @@ pub(crate) fn table(options: &PodOptions) -> Table {
         chains: vec![
             base(ChainKind::Route, Hook::Output).with_rules(output),
             base(ChainKind::Filter, Hook::Prerouting).with_rules(prerouting),
+            base(ChainKind::Filter, Hook::Input).with_rules(input),
             base(ChainKind::Filter, Hook::Postrouting).with_rules(postrouting),
             Chain::regular(SENT, sent(options)),
             Chain::regular(LOOPED, looped()),

@@ -39,7 +39,7 @@ pub(super) fn report_obstacle(pod: ObjectKey, obstacle: UdpObstacle, findings: &
         ),
         UdpObstacle::Kernel => Problem::new(
             field,
-            "the pod has opted in, but its node's kernel lacks the module nft_tproxy or nft_fib_inet, so it sends UDP in \
+            "the pod has opted in, but its node's kernel lacks the module nft_tproxy, so it sends UDP in \
              plaintext and receives only replies",
         )
         .of_kind(ProblemKind::NodeFault),
