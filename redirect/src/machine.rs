@@ -22,9 +22,7 @@ use ops::env_vars::split_list;
 
 use self::applied::AppliedOptions;
 use self::host::Host;
-use crate::rules::plan::{
-    Dns, Exclusions, Families, MachineOptions, Tunnels, bridges_table, machine_plan,
-};
+use crate::rules::plan::{Dns, Exclusions, Families, MachineOptions, Tunnels, machine_plan};
 use crate::rules::program::{self, TunnelPorts};
 
 #[derive(Debug, Parser)]
@@ -227,7 +225,7 @@ fn apply(netns: &Netns, options: &Options) -> anyhow::Result<String> {
     }
 
     let applied = AppliedOptions::lock(netns);
-    program::apply_machine(netns, &machine_plan(&plan)).context("installing the capture rules")?;
+    program::apply_machine(netns, &host::plan(&plan)).context("installing the capture rules")?;
     apply_bridges(netns)?;
     if let Err(error) = applied.and_then(|applied| applied.write(&plan)) {
         report.push(format!(
@@ -240,8 +238,7 @@ fn apply(netns: &Netns, options: &Options) -> anyhow::Result<String> {
 }
 
 fn apply_bridges(netns: &Netns) -> anyhow::Result<&'static str> {
-    let subnets = host::subnets().context("reading the machine's addresses")?;
-    let is_captured = program::apply_bridges(netns, bridges_table(&subnets))
+    let is_captured = program::apply_bridges(netns, host::bridges()?)
         .context("installing the rules for bridges")?;
     Ok(if is_captured {
         "the rules for bridges are installed"

@@ -4,7 +4,9 @@
 use std::collections::BTreeSet;
 use std::fs;
 use std::net::IpAddr;
+use std::sync::LazyLock;
 
+use anyhow::Context as _;
 use capture::contract::{
     BRIDGES_TABLE, CONNECTION_MARK, MANGLE_TABLE, NAT_TABLE, ORIGINAL_SOURCE_MARK, PACKET_MARK,
     RAW_TABLE,
@@ -19,22 +21,30 @@ use nix::ifaddrs::getifaddrs;
 use nix::sys::socket::SockaddrStorage;
 
 use crate::rules::istio::{IstioRules, SIDECAR_CHAINS, version};
-use crate::rules::model::Family;
+use crate::rules::model::{self, Family};
 use crate::rules::nftables;
 use crate::rules::nftables::firewall::{self, Chain, Effect, Rule, Table};
 use crate::rules::nftables::legacy;
-use crate::rules::plan::machine_routing;
+use crate::rules::plan::{
+    MachineOptions, PodPlan, bridges_table, machine_plan, machine_routing, remove_tproxy,
+};
 use crate::rules::routes::{self, RouteConflict};
 
 const FAMILIES: [Family; 2] = [Family::V4, Family::V6];
 /// Where Docker's users restrict the access to published ports.
 const DOCKER_USER: &str = "DOCKER-USER";
 
+static LACKS_TPROXY: LazyLock<bool> = LazyLock::new(nftables::lacks_tproxy);
+
 /// Something on the machine that the capture rules would break or bypass.
 #[derive(Debug, thiserror::Error)]
 pub(super) enum Conflict {
     #[error(transparent)]
     Routing(RouteConflict),
+    #[error(
+        "the kernel lacks the module nft_tproxy, so a firewall sees port 15006 for all captured plaintext, and cannot tell the real ports apart"
+    )]
+    NoTproxy,
     #[error("Istio's iptables rules capture this machine; stop its agent and remove them")]
     Istio,
     #[error(
@@ -105,6 +115,9 @@ impl Host {
         if !IstioRules::find(SIDECAR_CHAINS)?.is_empty() {
             conflicts.push(Conflict::Istio);
         }
+        if *LACKS_TPROXY {
+            conflicts.push(Conflict::NoTproxy);
+        }
 
         let tables = read_tables()?;
         let addresses = own_addresses()?;
@@ -134,6 +147,24 @@ impl Host {
             conflicts,
         })
     }
+}
+
+/// The capture plan, as this kernel can load it.
+pub(super) fn plan(options: &MachineOptions) -> PodPlan {
+    let mut plan = machine_plan(options);
+    if *LACKS_TPROXY {
+        plan.tables.iter_mut().for_each(remove_tproxy);
+    }
+    plan
+}
+
+/// The table for the machine's current subnets, as this kernel can load it.
+pub(super) fn bridges() -> anyhow::Result<model::Table> {
+    let mut table = bridges_table(&subnets().context("reading the machine's addresses")?);
+    if *LACKS_TPROXY {
+        remove_tproxy(&mut table);
+    }
+    Ok(table)
 }
 
 /// The machine's own tables.
@@ -253,7 +284,7 @@ fn own_addresses() -> nix::Result<Vec<Vec<u8>>> {
 }
 
 /// The subnets of the interfaces, without loopback, link-local and single addresses.
-pub(super) fn subnets() -> nix::Result<Vec<IpNet>> {
+fn subnets() -> nix::Result<Vec<IpNet>> {
     let ip = |address: SockaddrStorage| match address.as_sockaddr_in() {
         Some(address) => Some(IpAddr::V4(address.ip())),
         None => Some(IpAddr::V6(address.as_sockaddr_in6()?.ip())),

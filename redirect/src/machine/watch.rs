@@ -24,7 +24,7 @@ use nix::sys::socket::{
 
 use super::applied::{self, AppliedOptions};
 use super::host;
-use crate::rules::plan::{Families, MachineOptions, POD_TABLES, bridges_table, machine_plan};
+use crate::rules::plan::{Families, MachineOptions, POD_TABLES};
 use crate::rules::routes;
 
 /// The kernel removes some routes without a notification.
@@ -71,16 +71,14 @@ fn restore(netns: &Netns) -> anyhow::Result<Vec<&'static str>> {
     let Some(options) = applied.read().context(applied::DIRECTORY)? else {
         return Ok(Vec::new());
     };
-    let plan = machine_plan(&options);
+    let plan = host::plan(&options);
 
     let mut restored = Vec::new();
     if nftables::apply(&plan.tables, &POD_TABLES)? != ApplyOutcome::Unchanged {
         reset_uncaptured(netns, &options).context("resetting uncaptured connections")?;
         restored.push("the capture rules");
     }
-    if nftables::apply(&[bridges_table(&host::subnets()?)], &[BRIDGES_TABLE])?
-        != ApplyOutcome::Unchanged
-    {
+    if nftables::apply(&[host::bridges()?], &[BRIDGES_TABLE])? != ApplyOutcome::Unchanged {
         restored.push("the rules for bridges");
     }
     if routes::apply(&plan.routing)? == routes::SyncOutcome::Changed {

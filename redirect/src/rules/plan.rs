@@ -32,6 +32,7 @@ pub(crate) use self::host::tag_plan;
 pub use self::host::{HostOptions, TAG_TABLE, host_plan, probe_set};
 pub use self::machine::{
     Exclusions, MachineOptions, Tunnels, bridges_table, machine_plan, machine_routing,
+    remove_tproxy,
 };
 pub use self::skipped::Skipped;
 use crate::rules::model::{

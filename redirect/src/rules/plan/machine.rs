@@ -86,6 +86,13 @@ pub fn bridges_table(subnets: &[IpNet]) -> Table {
     }
 }
 
+/// For a kernel without `nft_tproxy`. The NAT rules then redirect inbound plaintext, so a firewall sees port 15006 for all of it.
+pub fn remove_tproxy(table: &mut Table) {
+    for chain in &mut table.chains {
+        chain.rules.retain(|rule| !rule.matches.contains(&tproxy()));
+    }
+}
+
 /// A machine's routing rule of one family.
 pub fn machine_routing(family: Family) -> Routing {
     Routing {
