@@ -9,7 +9,7 @@ mod gather;
 pub(crate) mod self_test;
 
 use std::fmt::Write as _;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 
 use admin_api::preflight::{self as api, Level};
 use clap::{Parser, ValueEnum};
@@ -51,6 +51,9 @@ pub struct Arguments {
     /// Also test the capture of UDP
     #[arg(long, env = "ENABLE_UDP")]
     udp: bool,
+    /// Also test what Culvert's own pod network needs
+    #[arg(long)]
+    pod_network: bool,
     /// The name of the agent's own network configuration
     #[arg(
         long,
@@ -120,13 +123,7 @@ impl Finding {
 ///
 /// `settings_error` is why an agent would not start with the variables of this process.
 pub fn run(arguments: &Arguments, settings_error: Option<ConfigError>) -> (String, bool) {
-    let mut findings: Vec<Finding> = [Family::V4, Family::V6]
-        .into_iter()
-        .map(|family| self_test_finding(family, self_test::run(family)))
-        .collect();
-    if arguments.udp {
-        findings.push(udp_finding(self_test::udp()));
-    }
+    let mut findings = kernel_findings(arguments);
     let (probes, finding) = check_probes(arguments.kubelet_probes, self_test::probe);
     findings.push(finding);
     let root = &arguments.host_root;
@@ -183,6 +180,42 @@ pub fn run(arguments: &Arguments, settings_error: Option<ConfigError>) -> (Strin
         Output::Json => format_json(&findings, passed),
     };
     (text, passed)
+}
+
+fn kernel_findings(arguments: &Arguments) -> Vec<Finding> {
+    let mut findings = vec![self_test_finding(Family::V4, self_test::run(Family::V4))];
+    findings.push(if Path::new("/proc/sys/net/ipv6").exists() {
+        self_test_finding(Family::V6, self_test::run(Family::V6))
+    } else {
+        Finding::ok("capture of IPv6", "the kernel has no IPv6")
+    });
+    if nftables::fib::is_missing() {
+        findings.push(Finding::ok(
+            "local addresses",
+            "the kernel lacks the module nft_fib_inet, so rules list the addresses",
+        ));
+    }
+
+    if arguments.udp {
+        findings.push(udp_finding(self_test::udp()));
+    }
+    if arguments.pod_network {
+        findings.push(pod_network_finding(self_test::pod_network::run()));
+    }
+    findings
+}
+
+fn pod_network_finding(outcome: Result<(), String>) -> Finding {
+    const CHECK: &str = "pod network";
+    match outcome {
+        Ok(()) => Finding::ok(CHECK, "a masqueraded datagram passes a VXLAN tunnel"),
+        Err(cause) => Finding::problem(
+            CHECK,
+            Level::Failure,
+            cause,
+            "kernel: CONFIG_VXLAN, CONFIG_NFT_MASQ, CONFIG_NFT_LIMIT, CONFIG_NFT_LOG",
+        ),
+    }
 }
 
 /// Converts a self-test result to a finding.
@@ -245,7 +278,7 @@ fn udp_finding(outcome: Result<(), String>) -> Finding {
             CHECK,
             Level::Failure,
             cause,
-            "kernel: CONFIG_NFT_TPROXY, CONFIG_NFT_FIB_INET; or udp.enabled=false in the chart",
+            "kernel: CONFIG_NFT_TPROXY; or udp.enabled=false in the chart",
         ),
     }
 }

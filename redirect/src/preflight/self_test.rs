@@ -2,6 +2,8 @@
 //! Capture self-test. Creates two temporary network namespaces (node and pod), applies a mesh pod's rules and opens
 //! real connections, to verify that this kernel supports capture. Leaves the real node untouched. Blocking.
 
+pub(crate) mod pod_network;
+
 use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};

@@ -193,9 +193,11 @@ fn pod(plan: &Plan) -> Value {
         "--output=json",
         "--keep-running",
     ];
-    if !has_pod_network(plan) {
-        arguments.push("--in-cluster");
-    }
+    arguments.push(if has_pod_network(plan) {
+        "--pod-network"
+    } else {
+        "--in-cluster"
+    });
 
     let mut pod = plan.agent_command(NAME, &arguments);
     pod["spec"]["serviceAccountName"] = NAME.into();
