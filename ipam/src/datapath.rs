@@ -272,12 +272,12 @@ impl Datapath {
             tunnel_result =
                 tunnel_result.and(tunnel::sync_entries(handle, index, &plan.endpoints).await);
         }
-        self.report.set_errors("tunnel", tunnel_result.err());
+        self.report.set_failure("tunnel", tunnel_result.err());
 
         // The rules come before the routes: a connection that was masqueraded stays so.
         let rules = masquerade::plan(&self.options, local, &plan.internal);
         let applied = blocking(move || nftables::apply_or_remove(masquerade::TABLE, rules)).await;
-        self.report.set_errors("masquerade", applied.err());
+        self.report.set_failure("masquerade", applied.err());
         self.sync_forward_chains(local, &plan.untunnelled).await;
 
         let failures = table.sync(handle, &plan.routes, tunnel).await;

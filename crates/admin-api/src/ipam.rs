@@ -33,6 +33,9 @@ pub struct Health<P> {
         skip_serializing_if = "Option::is_none"
     )]
     pub network_policy: Option<NetworkPolicyStatus>,
+    /// The parts of `cilium`'s message that mean that a feature is off for the whole node. Not in Cilium's API.
+    #[serde(default, skip_serializing_if = "Vec::is_empty")]
+    pub failures: Vec<String>,
 }
 
 #[derive(Clone, Debug, Default, Serialize, Deserialize)]

@@ -20,6 +20,9 @@ use std::time::Duration;
 
 use anyhow::Context as _;
 use ipam_core::node::Allocation;
+use network_policy::Direction;
+use nftables::NftError;
+use nftables::fib::HostAddresses;
 use ops::metrics::Metrics;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
@@ -98,7 +101,7 @@ pub(super) async fn start(
     let report = &state.problems.datapath;
     let Some(api) = api.filter(|_| state.settings.enforces_network_policy()) else {
         let removed = blocking(|| nftables::apply_or_remove(POLICY_TABLE, None)).await;
-        report.set_errors("network policy", removed.err());
+        report.set_failure("network policy", removed.err());
         return None;
     };
 
@@ -113,11 +116,18 @@ pub(super) async fn start(
     let log = denials::start(metrics, Arc::clone(state), move || {
         Arc::clone(&current.borrow().plan)
     });
+    // Policies are enforced without their log.
+    let missing =
+        nftables::missing_modules(&[plan::log_rule(denials::LOG_GROUP, Direction::Ingress)]);
+    let has_log = log.is_ok() && missing.is_empty();
+    let missing = (!missing.is_empty()).then_some(NftError::MissingModules(missing));
+    report.set_failure("rules that log denied packets", missing);
+
     let enforcer = Enforcer {
         view: ClusterView::watch(api, &state.settings.node_name),
         options: plan::Options {
             families: state.settings.families,
-            log_group: log.is_ok().then_some(denials::LOG_GROUP),
+            log_group: has_log.then_some(denials::LOG_GROUP),
             passes_tunnels: state.settings.mesh_enforces_network_policy,
         },
         state: Arc::clone(state),
@@ -153,7 +163,7 @@ impl Enforcer {
                 _ = allocations.changed(), if !is_idle => {}
                 _ = resync.tick() => {
                     if !self.view.is_listed() {
-                        report.set_errors("network policy", Some("NetworkPolicies, Pods or Namespaces cannot be listed"));
+                        report.set_failure("network policy", Some("NetworkPolicies, Pods or Namespaces cannot be listed"));
                     }
                     if self.is_intact().await {
                         continue;
@@ -166,7 +176,7 @@ impl Enforcer {
             self.applied.send_modify(|applied| applied.is_idle = false);
             if self.view.is_listed() {
                 let started = Instant::now();
-                report.set_errors("network policy", self.update().await.err());
+                report.set_failure("network policy", self.update().await.err());
                 // Many changes then share one update, and updates take at most half of a core.
                 sleep(started.elapsed()).await;
             }
@@ -201,8 +211,11 @@ impl Enforcer {
 
         let installed = self.installed.take();
         let options = self.options;
-        let plan =
-            blocking(move || install(plan::plan(&cluster, options), installed.as_deref())).await?;
+        let plan = blocking(move || {
+            let plan = plan::plan(&cluster, options, HostAddresses::if_needed()?);
+            install(plan, installed.as_deref())
+        })
+        .await?;
         self.state.problems.datapath.set_errors(
             "network policy rules",
             self.view.problems().chain(&plan.problems),
@@ -228,7 +241,7 @@ impl Enforcer {
 }
 
 /// A node without an isolated pod has no table, so its packets pass no rule.
-fn install(plan: Plan, installed: Option<&Plan>) -> Result<Arc<Plan>, nftables::NftError> {
+fn install(plan: Plan, installed: Option<&Plan>) -> Result<Arc<Plan>, NftError> {
     let table = installed
         .filter(|installed| !installed.isolated.is_empty())
         .map(|installed| &installed.table);

@@ -3,10 +3,13 @@
 //! addresses of sandboxes that have ended without a DEL.
 
 use std::collections::{BTreeMap, BTreeSet};
+use std::io;
 use std::sync::Arc;
 
+use futures_util::future::OptionFuture;
 use ipam_core::node::Allocation;
 use ipam_core::resource::{Metadata, Namespace, Pod};
+use tokio::sync::watch;
 use tokio::time::{Instant, MissedTickBehavior};
 use tracing::warn;
 
@@ -24,6 +27,15 @@ const DELEGATE_ANNOTATION: &str = "config.cilium.io/delegate-source-ip-verificat
 
 /// Makes a first pass, and continues in a task.
 pub(super) async fn start(api: Option<Api>, state: Arc<State>, service: Arc<Service>) {
+    // Without `fib`, the rules list the routes to pods and the node's addresses.
+    let routes = nftables::fib::is_missing()
+        .then(netlink::watch_routes)
+        .transpose();
+    state
+        .problems
+        .datapath
+        .set_errors("route changes", routes.as_ref().err());
+
     let mut upkeep = PodUpkeep {
         pods: api
             .as_ref()
@@ -38,7 +50,7 @@ pub(super) async fn start(api: Option<Api>, state: Arc<State>, service: Arc<Serv
     };
     upkeep.update_exemptions();
     Box::pin(upkeep.repair()).await;
-    ops::task::spawn("pod upkeep", upkeep.run());
+    ops::task::spawn("pod upkeep", upkeep.run(routes.ok().flatten()));
 }
 
 struct PodUpkeep {
@@ -56,7 +68,7 @@ struct PodUpkeep {
 }
 
 impl PodUpkeep {
-    async fn run(mut self) {
+    async fn run(mut self, mut routes: Option<watch::Receiver<()>>) {
         let mut changes = self.state.subscribe();
         let period = self.state.settings.datapath.resync_interval;
         let mut resync = tokio::time::interval_at(Instant::now() + period, period);
@@ -66,6 +78,7 @@ impl PodUpkeep {
                 _ = changes.changed(), if self.namespaces.is_some() => {}
                 () = api::changed(&mut self.pods) => {}
                 () = api::changed(&mut self.namespaces) => {}
+                Some(Ok(())) = OptionFuture::from(routes.as_mut().map(watch::Receiver::changed)) => self.sync_rules().await,
                 _ = resync.tick() => Box::pin(self.repair()).await,
             }
             if self.update_exemptions() {
@@ -76,14 +89,19 @@ impl PodUpkeep {
 
     async fn repair(&mut self) {
         let report = self.state.problems.datapath.clone();
-        self.sync_source_check().await;
+        self.sync_rules().await;
         report.set_errors("pod routes", self.restore_routes().await.err());
         report.set_errors("ended pods", self.release_orphans().await.err());
+    }
+
+    async fn sync_rules(&self) {
+        self.sync_source_check().await;
         let records = self.records.clone();
-        report.set_errors(
-            "host ports",
-            blocking(move || records.sync_host_ports()).await.err(),
-        );
+        let synced = blocking(move || records.sync_host_ports()).await;
+        self.state
+            .problems
+            .datapath
+            .set_failure("host ports", synced.err());
     }
 
     /// Returns whether they have changed.
@@ -142,23 +160,27 @@ impl PodUpkeep {
     }
 
     async fn sync_source_check(&self) {
+        let applied = self.apply_source_check().await;
+        self.state
+            .problems
+            .datapath
+            .set_failure("source check", applied.err());
+    }
+
+    async fn apply_source_check(&self) -> io::Result<()> {
         let is_on = self.state.settings.datapath.checks_sources();
         let exempt = self.exempt.clone();
-        let applied = blocking(move || {
+        let routes = source_check::routes_if_needed().await?;
+        blocking(move || {
             // The previous agent's exemptions last until the pods are known.
             if is_on && exempt.is_none() && !nftables::existing(&[source_check::TABLE])?.is_empty()
             {
                 return Ok(());
             }
-            nftables::apply_or_remove(
-                source_check::TABLE,
-                is_on.then(|| source_check::plan(&exempt.unwrap_or_default())),
-            )
-        });
-        self.state
-            .problems
-            .datapath
-            .set_errors("source check", applied.await.err());
+            let table = source_check::plan(&exempt.unwrap_or_default(), routes.as_ref());
+            nftables::apply_or_remove(source_check::TABLE, is_on.then_some(table))
+        })
+        .await
     }
 
     /// The allocations whose ADD has finished.

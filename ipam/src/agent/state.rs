@@ -100,6 +100,7 @@ impl Problems {
             connectivity: self.datapath.connectivity(),
             bgp: self.bgp.status(),
             network_policy: None,
+            failures: self.datapath.failures(),
         }
     }
 }

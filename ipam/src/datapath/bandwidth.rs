@@ -67,7 +67,7 @@ pub(super) async fn limit(
         }
     };
     send.await.map_err(failed(format!(
-        "limiting the bandwidth to {rate_bits} bit/s"
+        "limiting the bandwidth to {rate_bits} bit/s, which needs the kernel module sch_tbf"
     )))
 }
 

@@ -6,7 +6,7 @@ use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::path::Path;
 use std::{fs, io};
 
-use futures_util::TryStreamExt as _;
+use futures_util::{StreamExt as _, TryStreamExt as _};
 use ipnet::IpNet;
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
@@ -14,7 +14,8 @@ use netlink_packet_route::link::{LinkFlags, LinkMessage};
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
-use rtnetlink::Handle;
+use rtnetlink::{Handle, MulticastGroup};
+use tokio::sync::watch;
 use xxhash_rust::xxh64::xxh64;
 
 /// An Ethernet address.
@@ -51,6 +52,19 @@ pub fn connect() -> io::Result<Handle> {
     let (connection, handle, _) = rtnetlink::new_connection()?;
     tokio::spawn(connection);
     Ok(handle)
+}
+
+/// A receiver that is notified when a route changes, and so also when an address does.
+pub(crate) fn watch_routes() -> io::Result<watch::Receiver<()>> {
+    let groups = [MulticastGroup::Ipv4Route, MulticastGroup::Ipv6Route];
+    let (connection, _, mut messages) = rtnetlink::new_multicast_connection(&groups)?;
+    tokio::spawn(connection);
+
+    let (sender, receiver) = watch::channel(());
+    tokio::spawn(
+        async move { while messages.next().await.is_some() && sender.send(()).is_ok() {} },
+    );
+    Ok(receiver)
 }
 
 /// Runs requests on the calling thread, which must not belong to a runtime.

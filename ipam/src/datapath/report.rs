@@ -27,6 +27,8 @@ pub(crate) struct Report(Arc<Mutex<Content>>);
 #[derive(Debug, Default)]
 struct Content {
     errors: BTreeMap<&'static str, BTreeSet<String>>,
+    /// The parts whose errors are failures.
+    essential: BTreeSet<&'static str>,
     connectivity: Connectivity,
     mtu: Mtu,
 }
@@ -52,16 +54,25 @@ impl Report {
         *previous = errors;
     }
 
+    /// Like [`Self::set_errors`], for an error that leaves a feature off for the whole node.
+    pub(crate) fn set_failure(&self, part: &'static str, error: Option<impl Display>) {
+        self.0.lock().essential.insert(part);
+        self.set_errors(part, error);
+    }
+
     /// One message for each part that has errors.
     pub(crate) fn messages(&self) -> Vec<String> {
-        let message = |(part, errors): (&&str, &BTreeSet<String>)| {
-            let first = errors.first()?;
-            Some(match errors.len() - 1 {
-                0 => format!("failed to configure the node ({part}): {first}"),
-                more => format!("failed to configure the node ({part}): {first}, and {more} more"),
-            })
-        };
         self.0.lock().errors.iter().filter_map(message).collect()
+    }
+
+    /// Those of the messages that are failures.
+    pub(crate) fn failures(&self) -> Vec<String> {
+        let content = self.0.lock();
+        let essential = content
+            .errors
+            .iter()
+            .filter(|(part, _)| content.essential.contains(*part));
+        essential.filter_map(message).collect()
     }
 
     pub(crate) fn connectivity(&self) -> Connectivity {
@@ -79,4 +90,12 @@ impl Report {
     pub(super) fn set_mtu(&self, mtu: Mtu) {
         self.0.lock().mtu = mtu;
     }
+}
+
+fn message((part, errors): (&&str, &BTreeSet<String>)) -> Option<String> {
+    let first = errors.first()?;
+    Some(match errors.len() - 1 {
+        0 => format!("failed to configure the node ({part}): {first}"),
+        more => format!("failed to configure the node ({part}): {first}, and {more} more"),
+    })
 }

@@ -113,7 +113,9 @@ impl Device<'_> {
                 .add(link.build())
                 .execute()
                 .await
-                .map_err(failed(format!("creating interface {DEVICE}")))?;
+                .map_err(failed(format!(
+                    "creating interface {DEVICE}, which needs the kernel module vxlan"
+                )))?;
         }
 
         // Loose, because the two directions between nodes do not change their path at the same moment.

@@ -60,8 +60,14 @@ pub(super) fn components(inventory: &Inventory) -> Problems {
                     .find(|object| object.metadata.name == *node);
                 let error = object.map_or("", |object| &object.status.ipam.operator_status.error);
                 let repeated = format!("the CiliumNode's status says: {error}").replace('\n', "; ");
+                problems.extend(health.failures.iter().map(|failure| {
+                    (Failure, format!("the agent on node {node} reports: {failure}; correct that on the node, and the agent retries"))
+                }));
                 for part in [&health.cilium, &health.kubernetes] {
-                    let message = part.msg.replace(&repeated, "");
+                    let mut message = part.msg.replace(&repeated, "");
+                    for failure in &health.failures {
+                        message = message.replace(failure, "");
+                    }
                     let message = message.trim_matches([';', ' ']);
                     if part.state == "Warning" && !message.is_empty() {
                         let fix = match message.contains("failed to configure the node") {

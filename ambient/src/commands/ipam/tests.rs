@@ -289,6 +289,7 @@ fn each_fault_is_reported_with_its_fix() {
         (&[("l2 spec externalIPs", json!(true)), ("service spec externalIPs", json!(["192.0.2.1"]))], "no node announces 192.0.2.1 of Service shop/gateway: it is a node's address"),
         (&[("lb status conditions", condition("culvert.io/NodeOverlap", "True", ""))], "warn  CiliumLoadBalancerIPPool lb: M\n"),
         (&[("health cilium", json!({"state": "Warning", "msg": "failed to configure the node (routes): M"}))], "(routes): M; correct that on the node"),
+        (&[("health cilium", json!({"state": "Warning", "msg": "M"})), ("health failures", json!(["M"]))], "FAIL  the agent on node a reports: M; correct that"),
         (&[("announcer", Value::Null)], "warn  CiliumL2AnnouncementPolicy l2: no ipam-l2 pod exists"),
         (&[("l2 spec", json!({}))], "warn  CiliumL2AnnouncementPolicy l2: it selects no address"),
         (&[unsatisfied("out_of_ips", "M")], "FAIL  Service shop/gateway lacks an address: M; add a block to a pool that selects it"),

@@ -19,6 +19,7 @@ use ipnet::IpNet;
 use network_policy::{
     Denial, Direction, Endpoint, IpBlock, Peer, Pod, PodGroup, Policy, Ports, Protocol,
 };
+use nftables::fib::HostAddresses;
 use nftables::generated::{GeneratedTable, digest};
 use nftables::model::{
     Action, BaseChain, Chain, ChainId, ChainKind, CmpOp, Family, Hook, Match, Rule, SetId,
@@ -97,7 +98,7 @@ pub(super) struct IsolatedPod {
     pub denial: Denial,
 }
 
-pub(super) fn plan(cluster: &Cluster, options: Options) -> Plan {
+pub(super) fn plan(cluster: &Cluster, options: Options, node: Option<HostAddresses>) -> Plan {
     let mut planner = Planner {
         cluster,
         options,
@@ -106,6 +107,7 @@ pub(super) fn plan(cluster: &Cluster, options: Options) -> Plan {
         spent: BTreeMap::new(),
         plan: Plan::default(),
     };
+    planner.plan.table.host_addresses = node;
     for (ip, member) in &cluster.pods {
         if !member.pod.is_unknown {
             planner
@@ -132,6 +134,14 @@ pub(super) fn plan(cluster: &Cluster, options: Options) -> Plan {
         plan.problems.push(format!("the NetworkPolicies of namespace {namespace} expand to too many rules on this node, so some of them allow nothing"));
     }
     plan
+}
+
+pub(super) fn log_rule(group: u16, direction: Direction) -> Rule {
+    let prefix = direction.as_str();
+    Rule::new(
+        [Match::Rate(LOGGED_PER_SECOND)],
+        Action::Log { group, prefix },
+    )
 }
 
 fn base_chain(name: &'static str, hook: Hook, priority: i32, dispatch: ChainId) -> Chain {
@@ -255,11 +265,11 @@ impl<'c> Planner<'c> {
             [Match::LocalSource, Match::UntrackedIcmpv6]
                 .map(|exempt| Rule::new([exempt], Action::Accept)),
         );
-        let log = self.options.log_group.map(|group| Action::Log {
-            group,
-            prefix: direction.as_str(),
-        });
-        rules.extend(log.map(|log| Rule::new([Match::Rate(LOGGED_PER_SECOND)], log)));
+        rules.extend(
+            self.options
+                .log_group
+                .map(|group| log_rule(group, direction)),
+        );
         rules.push(Rule::new([], Action::Drop));
 
         let chain = self.plan.table.add_chain(rules);
