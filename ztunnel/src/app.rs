@@ -207,6 +207,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     let dedicated_proxy = match dedicated {
         Some(dedicated) => {
             dedicated.start_capture_check(readiness.register("capture rules"));
+            dedicated.notify_service_manager();
             let (proxies, mesh) = (Arc::clone(&proxies), Arc::clone(&mesh));
             let certificates = certificates.clone();
             Some(Box::pin(async move {

@@ -3,6 +3,7 @@
 
 pub(crate) mod capture_check;
 pub(crate) mod probe;
+pub(crate) mod service_manager;
 
 use std::time::Duration;
 

@@ -102,9 +102,9 @@ struct MachineArgs {
     /// Remote TCP ports that are not captured
     #[arg(long, value_name = "PORTS", value_parser = ports)]
     exclude_outbound_ports: Option<String>,
-    /// Remote addresses and CIDR ranges that are not captured
-    #[arg(long, value_name = "RANGES", value_parser = ranges)]
-    exclude_outbound_ip_ranges: Option<String>,
+    /// Remote addresses and CIDR ranges that are not captured; the default has the clouds' metadata services
+    #[arg(long, default_value = "169.254.0.0/16,fd00:ec2::254", value_name = "RANGES", value_parser = ranges)]
+    exclude_outbound_ip_ranges: String,
     /// The ports that mesh workloads may reach by mutual TLS: a list, `*` for all, or `auto` for all unless the machine has a firewall
     #[arg(long, default_value = "auto", value_name = "PORTS", value_parser = tunnel_ports)]
     tunnel_ports: String,
@@ -210,12 +210,17 @@ pub(crate) fn run(Action::Bootstrap(args): &Action) -> CommandResult {
             format!("address {} belongs to {owner}", entry.address),
         ));
     }
-    let environment = files::environment(&args.variables(&entry)?);
+    let variables = args.variables(&entry)?;
+    let environment = files::environment(&variables);
+    let domain = variables
+        .get("CLUSTER_DOMAIN")
+        .map_or("cluster.local", String::as_str);
     let mut contents = vec![
         (
             files::ENVIRONMENT,
             environment.map_err(|cause| failure(files::ENVIRONMENT, cause))?,
         ),
+        (files::RESOLVED, files::resolved_drop_in(domain)),
         (files::ROOTS, args.roots()?),
         (files::TOKEN, args.token(&entry)?),
     ];
@@ -402,10 +407,6 @@ impl BootstrapArgs {
                 "EXCLUDE_OUTBOUND_PORTS",
                 machine.exclude_outbound_ports.clone(),
             ),
-            (
-                "EXCLUDE_OUTBOUND_IP_RANGES",
-                machine.exclude_outbound_ip_ranges.clone(),
-            ),
         ];
         variables.extend(
             optional
@@ -440,6 +441,10 @@ impl BootstrapArgs {
             (
                 "EXCLUDE_INBOUND_PORTS",
                 machine.exclude_inbound_ports.clone(),
+            ),
+            (
+                "EXCLUDE_OUTBOUND_IP_RANGES",
+                machine.exclude_outbound_ip_ranges.clone(),
             ),
             ("TUNNEL_PORTS", machine.tunnel_ports.clone()),
         ]);

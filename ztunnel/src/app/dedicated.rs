@@ -24,7 +24,7 @@ use crate::config::TunnelPorts;
 use crate::dns::hostnames::HostResolver;
 use crate::dns::upstreams::SocketContext;
 use crate::hot_restart::NamedSockets;
-use crate::machine::{self, Health, capture_check, probe};
+use crate::machine::{self, Health, capture_check, probe, service_manager};
 use crate::mesh_state::MeshState;
 use crate::pods::{Pod, Proxies};
 
@@ -68,6 +68,13 @@ impl Dedicated {
             "capture check",
             capture_check::run(ready, self.health.clone()),
         );
+    }
+
+    pub(super) fn notify_service_manager(&self) {
+        if let Some(socket) = self.config.notify_socket.clone() {
+            let started = service_manager::notify_started(socket, self.health.subscribe());
+            task::spawn("service manager", started);
+        }
     }
 
     /// Starts the probe and the reports, if the machine has either.

@@ -3,7 +3,7 @@
 
 use std::net::{IpAddr, UdpSocket};
 use std::path::{Path, PathBuf};
-use std::time::Duration;
+use std::time::{Duration, Instant};
 
 use identity::CertificateDirectory;
 use ops::env_vars::{Reader, split_list};
@@ -13,6 +13,7 @@ use proxy_core::config::non_empty;
 const WORKLOAD: &str = "PROXY_WORKLOAD_INFO";
 /// Lists the servers that systemd-resolved forwards to.
 const RESOLVED_UPSTREAMS: &str = "/run/systemd/resolve/resolv.conf";
+const DEFAULT_ROUTE_WAIT: Duration = Duration::from_secs(30);
 
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct DedicatedConfig {
@@ -28,6 +29,8 @@ pub struct DedicatedConfig {
     pub stored_config_max_age: Option<Duration>,
     /// Set if the machine reports to the control plane.
     pub reporting: Option<Reporting>,
+    /// Where systemd waits for the start.
+    pub notify_socket: Option<String>,
 }
 
 /// A machine reports if it has a group, a probe or both.
@@ -65,7 +68,12 @@ pub(super) fn dedicated(reader: &mut Reader<'_>) -> Option<DedicatedConfig> {
         return None;
     };
     let max_age = reader.duration("STORED_CONFIG_MAX_AGE");
-    let reporting = reporting(reader);
+    let notify_socket = non_empty(reader, "NOTIFY_SOCKET");
+    // systemd may start ztunnel before the network.
+    let route_wait = notify_socket
+        .as_ref()
+        .map_or(Duration::ZERO, |_| DEFAULT_ROUTE_WAIT);
+    let reporting = reporting(reader, route_wait);
     let name = match &reporting {
         Some(Reporting {
             address,
@@ -81,6 +89,7 @@ pub(super) fn dedicated(reader: &mut Reader<'_>) -> Option<DedicatedConfig> {
         namespace: namespace.to_owned(),
         name,
         reporting,
+        notify_socket,
         service_account: service_account.to_owned(),
         output: directory("OUTPUT_CERTS"),
         credentials: directory("PROV_CERT"),
@@ -88,7 +97,7 @@ pub(super) fn dedicated(reader: &mut Reader<'_>) -> Option<DedicatedConfig> {
     })
 }
 
-fn reporting(reader: &mut Reader<'_>) -> Option<Reporting> {
+fn reporting(reader: &mut Reader<'_>, route_wait: Duration) -> Option<Reporting> {
     let group = non_empty(reader, "ISTIO_META_AUTO_REGISTER_GROUP");
     let probe = reader.parsed("READINESS_PROBE", |path| {
         let text = std::fs::read(path).map_err(|error| format!("cannot be read: {error}"))?;
@@ -100,7 +109,10 @@ fn reporting(reader: &mut Reader<'_>) -> Option<Reporting> {
         return None;
     }
 
-    let Some(address) = reader.optional("INSTANCE_IP").or_else(default_address) else {
+    let Some(address) = reader
+        .optional("INSTANCE_IP")
+        .or_else(|| wait_for_default_address(route_wait))
+    else {
         reader.add_error(
             "INSTANCE_IP",
             "is required on a machine without a default route",
@@ -112,6 +124,15 @@ fn reporting(reader: &mut Reader<'_>) -> Option<Reporting> {
         group,
         probe,
     })
+}
+
+#[expect(clippy::disallowed_methods, reason = "no runtime has started yet")]
+fn wait_for_default_address(limit: Duration) -> Option<IpAddr> {
+    let start = Instant::now();
+    while default_address().is_none() && start.elapsed() < limit {
+        std::thread::sleep(Duration::from_millis(100));
+    }
+    default_address()
 }
 
 /// The source address of the default route. Connecting a UDP socket to a documentation address sends nothing.

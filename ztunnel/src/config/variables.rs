@@ -42,6 +42,11 @@ pub const VARIABLES: &[Variable] = &[
         "dedicated mode: the WorkloadGroup from which the control plane creates the WorkloadEntry GROUP-ADDRESS, which replaces the name in PROXY_WORKLOAD_INFO",
     ),
     variable(
+        "NOTIFY_SOCKET",
+        "",
+        "set by systemd; in dedicated mode, ztunnel reports there that it is ready, after 30 s at the latest",
+    ),
+    variable(
         "READINESS_PROBE",
         "",
         "dedicated mode: JSON file with a WorkloadGroup's probe; the machine gets traffic only while it passes",

@@ -131,6 +131,11 @@ impl Upstreams {
         query: &Query,
         transport: Transport,
     ) -> Result<Vec<u8>, UpstreamError> {
+        // While a machine boots, the file may have got its servers since the last poll.
+        if self.conf.read().servers.is_empty() {
+            self.reload();
+        }
+
         let conf = Arc::clone(&self.conf.read());
         let count = conf.servers.len();
         if count == 0 {

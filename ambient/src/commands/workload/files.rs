@@ -14,6 +14,12 @@ pub(super) const ROOTS: &str = "certs/root-cert.pem";
 pub(super) const ENVIRONMENT: &str = "mesh.env";
 pub(super) const PROBE: &str = "probe.json";
 pub(super) const ENTRY: &str = "workload-entry.json";
+pub(super) const RESOLVED: &str = "culvert-resolved.conf";
+
+/// The drop-in for systemd-resolved. That would keep names in `.local` for multicast DNS, and a global domain needs a global server.
+pub(super) fn resolved_drop_in(cluster_domain: &str) -> String {
+    format!("[Resolve]\nDNS=127.0.0.1:15053\nDomains=~{cluster_domain}\n")
+}
 
 /// Formats variables so that both systemd and a POSIX shell read each value literally.
 ///
