@@ -279,7 +279,7 @@ async fn run_cluster(options: &LabOptions, state: &StateDir, record: &LabRecord)
             GivenCa::read(dir)?.install(&state, &objects).await?;
         }
         if let Some(server) = servers.get(index) {
-            ipam::deploy(server.admin(), &state, &options.ipam).await?;
+            ipam::deploy(server.admin(), &state, &options.ipam, ip_family).await?;
         }
         if let Some(installation) = &installation {
             objects

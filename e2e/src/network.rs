@@ -27,7 +27,7 @@ use rtnetlink::{
 
 use crate::state::StateDir;
 use crate::topology::{
-    Cluster, IpPair, Layout, Location, Node, POD_PREFIX, PrimaryCni, external, resolver,
+    Cluster, IpFamily, IpPair, Layout, Location, Node, POD_PREFIX, PrimaryCni, external, resolver,
 };
 
 /// The bridge of a node's pods, and the bridge between the nodes.
@@ -320,7 +320,7 @@ pub fn attach_to_link(
 fn configure_node(netns: &Netns, node: Node, layout: Layout) -> Result<()> {
     in_namespace(netns, || {
         sysctl("net/ipv4/ip_forward", "1")?;
-        sysctl("net/ipv6/conf/all/forwarding", "1")
+        ipv6_sysctl("all/forwarding", "1")
     })?;
     with_netlink(netns, async move |netlink| {
         netlink
@@ -344,10 +344,10 @@ fn configure_node(netns: &Netns, node: Node, layout: Layout) -> Result<()> {
 pub fn apply_sysctls(netns: &Netns) -> Result<()> {
     in_namespace(netns, || {
         for family in ["all", "default"] {
-            sysctl(&format!("net/ipv6/conf/{family}/disable_ipv6"), "0")?;
+            ipv6_sysctl(&format!("{family}/disable_ipv6"), "0")?;
             // Addresses never conflict, and duplicate address detection would delay the start by a second.
-            sysctl(&format!("net/ipv6/conf/{family}/accept_dad"), "0")?;
-            // A new namespace inherits the host's setting, and strict mode drops ztunnel's transparent connections.
+            ipv6_sysctl(&format!("{family}/accept_dad"), "0")?;
+            // A new namespace inherits the host's setting, and labs must not differ between hosts.
             sysctl(&format!("net/ipv4/conf/{family}/rp_filter"), "0")?;
         }
         sysctl("net/ipv4/ip_local_port_range", PORT_RANGE)?;
@@ -355,6 +355,13 @@ pub fn apply_sysctls(netns: &Netns) -> Result<()> {
         // Congestion controls with pacing, such as BBR, halve the throughput of virtual devices.
         sysctl("net/ipv4/tcp_congestion_control", "reno")
     })
+}
+
+fn ipv6_sysctl(name: &str, value: &str) -> Result<()> {
+    match IpFamily::of_kernel() {
+        IpFamily::Dual => sysctl(&format!("net/ipv6/conf/{name}"), value),
+        IpFamily::Ipv4 => Ok(()),
+    }
 }
 
 fn sysctl(name: &str, value: &str) -> Result<()> {
@@ -452,7 +459,7 @@ pub(crate) async fn set_link(
 }
 
 async fn add_addresses(netlink: &Handle, device: u32, addresses: IpPair) -> Result<()> {
-    for address in addresses.both() {
+    for address in IpFamily::of_kernel().select(addresses) {
         add_address(netlink, device, address).await?;
     }
     Ok(())
@@ -466,27 +473,22 @@ async fn add_address(netlink: &Handle, device: u32, address: IpAddr) -> Result<(
     added.with_context(|| format!("cannot add the address {address}"))
 }
 
-/// Adds a route to a network, or the default route, for both families.
+/// Adds a route to a network, or the default route, for each family.
 async fn route_via(
     netlink: &Handle,
     network: Option<IpPair>,
     gateway: IpPair,
     device: u32,
 ) -> Result<()> {
-    add_route(
-        netlink,
-        network.map(|network| network.v4.into()),
-        gateway.v4.into(),
-        device,
-    )
-    .await?;
-    add_route(
-        netlink,
-        network.map(|network| network.v6.into()),
-        gateway.v6.into(),
-        device,
-    )
-    .await
+    for (index, gateway) in IpFamily::of_kernel()
+        .select(gateway)
+        .into_iter()
+        .enumerate()
+    {
+        let network = network.map(|network| network.both()[index]);
+        add_route(netlink, network, gateway, device).await?;
+    }
+    Ok(())
 }
 
 /// Adds a route to a network, or the default route, in the family of `gateway`.

@@ -16,14 +16,8 @@ pub struct ClusterOptions {
     /// Sign workload certificates with the CA in this directory: ca-cert.pem, ca-key.pem, root-cert.pem, cert-chain.pem, and optionally ca-crl.pem
     #[arg(long, value_name = "DIR")]
     pub ca: Option<PathBuf>,
-    /// IP families of pods and Services
-    #[arg(
-        long,
-        value_enum,
-        value_name = "FAMILY",
-        default_value = "dual",
-        conflicts_with = "ipam"
-    )]
+    /// IP families of pods and Services; the default is `ipv4` on a kernel without IPv6
+    #[arg(long, value_enum, value_name = "FAMILY", default_value_t = IpFamily::of_kernel())]
     pub ip_family: IpFamily,
     /// How the ztunnels run
     #[arg(long, value_enum, value_name = "KIND", default_value = "pods")]

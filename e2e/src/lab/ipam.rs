@@ -15,7 +15,7 @@ use crate::lab::api_server;
 use crate::manifests::deploy::template_pod;
 use crate::manifests::documents;
 use crate::state::{StateDir, write_atomically};
-use crate::topology::{IpamMode, Node, PrimaryCni};
+use crate::topology::{IpFamily, IpamMode, Node, PrimaryCni};
 
 /// The workloads of `deploy/ipam`.
 pub const AGENT: &str = "ipam-agent";
@@ -154,7 +154,12 @@ pub(super) fn redirect_environment(
 }
 
 /// Installs `ipam`, if the lab has it. The Nodes must exist, and the control plane must not have started.
-pub(super) async fn deploy(admin: &Admin, state: &StateDir, options: &IpamOptions) -> Result<()> {
+pub(super) async fn deploy(
+    admin: &Admin,
+    state: &StateDir,
+    options: &IpamOptions,
+    family: IpFamily,
+) -> Result<()> {
     let Some(mode) = options.mode else {
         return Ok(());
     };
@@ -163,6 +168,7 @@ pub(super) async fn deploy(admin: &Admin, state: &StateDir, options: &IpamOption
         &state.control_plane_environment(),
         b"CIDR_GROUPS_ENABLED=true\n",
     )?;
+    let configure = |pod, settings: &[_], flags| configure(pod, family, settings, flags);
     let operator = pod(OPERATOR, OPERATOR, Node::A.name())?;
     let mut pods = vec![configure(
         operator,
@@ -275,11 +281,22 @@ fn agent_settings(state: &StateDir, node: Node, mode: IpamMode) -> Vec<(&'static
 }
 
 /// Sets environment variables of the pod's container, and appends flags.
-fn configure(mut pod: Value, settings: &[(&str, String)], flags: &[String]) -> Result<Value> {
+fn configure(
+    mut pod: Value,
+    family: IpFamily,
+    settings: &[(&str, String)],
+    flags: &[String],
+) -> Result<Value> {
     let container = &mut pod["spec"]["containers"][0];
     let common = [
         ("KUBECONFIG", "$(LAB_KUBECONFIG)"),
-        ("CILIUM_ENABLE_IPV6", "true"),
+        (
+            "CILIUM_ENABLE_IPV6",
+            match family {
+                IpFamily::Dual => "true",
+                IpFamily::Ipv4 => "false",
+            },
+        ),
     ];
     let settings = settings.iter().map(|(name, value)| (*name, value.as_str()));
     let env = container["env"]

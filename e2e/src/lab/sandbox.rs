@@ -9,13 +9,14 @@
 //! agents write that file.
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
+use std::net::{IpAddr, Ipv4Addr};
 use std::path::PathBuf;
 use std::process::Stdio;
 use std::rc::Rc;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use capture::Netns;
+use cluster::k8s_openapi::api::core::v1::ContainerPort;
 use serde_json::{Value, json};
 use tokio::io::AsyncWriteExt as _;
 use tokio::process::Command;
@@ -65,12 +66,15 @@ pub(super) struct Sandbox {
 }
 
 impl Sandbox {
-    /// The addresses in the result of ADD.
-    pub(super) fn addresses(&self) -> Result<IpPair> {
+    /// The addresses in the result of ADD. In an IPv4 cluster, the IPv6 address is a placeholder.
+    pub(super) fn addresses(&self, family: IpFamily) -> Result<IpPair> {
         let entries = self.result["ips"].as_array().into_iter().flatten();
         let texts = entries.filter_map(|entry| Some(entry["address"].as_str()?.split_once('/')?.0));
-        let v4 = texts.clone().find_map(|text| text.parse().ok());
-        let v6 = texts.clone().find_map(|text| text.parse().ok());
+        let v4: Option<Ipv4Addr> = texts.clone().find_map(|text| text.parse().ok());
+        let v6 = match family {
+            IpFamily::Dual => texts.clone().find_map(|text| text.parse().ok()),
+            IpFamily::Ipv4 => v4.map(|v4| v4.to_ipv6_mapped()),
+        };
         let (v4, v6) = v4.zip(v6).with_context(|| {
             format!(
                 "the lab needs an IPv4 and an IPv6 address for each pod, but CNI ADD for {} returned {:?}",
@@ -197,8 +201,16 @@ impl SandboxRuntime {
         pod: &PodName,
         uid: &str,
         requested: Option<u8>,
+        ports: &[&ContainerPort],
     ) -> Result<(Sandbox, IpPair)> {
-        let plugins = self.plugins()?;
+        let mut plugins = self.plugins()?;
+        let mappings = Vec::from_iter(ports.iter().filter(|port| port.host_port.is_some()));
+        for plugin in &mut plugins {
+            if plugin["capabilities"]["portMappings"] == true {
+                plugin["runtimeConfig"] = json!({"portMappings": mappings});
+            }
+        }
+
         let host = match (self.primary, requested) {
             (PrimaryCni::Ipam, None) => None,
             (PrimaryCni::Ipam, Some(_)) => bail!("with --ipam, a pod cannot request its address"),
@@ -248,7 +260,7 @@ impl SandboxRuntime {
         }
         match sandbox.host {
             Some(host) => Ok(self.pod_range.pod(host)),
-            None => sandbox.addresses(),
+            None => sandbox.addresses(self.ip_family),
         }
     }
 

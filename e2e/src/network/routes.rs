@@ -7,7 +7,7 @@ use anyhow::{Context as _, Result};
 use netlink_packet_route::route::RouteType;
 use rtnetlink::RouteMessageBuilder;
 
-use crate::topology::{Cluster, IpPair, Layout, Node, POD_PREFIX};
+use crate::topology::{Cluster, IpFamily, IpPair, Layout, Node, POD_PREFIX};
 
 /// What happens to the packets.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -38,7 +38,8 @@ pub(crate) async fn replace(node: Node, layout: Layout, path: Path) -> Result<()
                 v6.kind(RouteType::BlackHole).build(),
             ],
         };
-        for route in routes {
+        let families = IpFamily::of_kernel().select(network).len();
+        for route in routes.into_iter().take(families) {
             let replaced = netlink.route().add(route).replace().execute().await;
             replaced
                 .with_context(|| format!("cannot set the route of {node} to {}", network.v4))?;

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! A mesh workload without a ztunnel: it holds the certificate of its own service account and terminates HBONE itself.
 
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::{IpAddr, SocketAddr};
 use std::path::PathBuf;
 use std::sync::Arc;
 use std::time::Duration;
@@ -16,7 +16,7 @@ use tokio::signal::unix::{SignalKind, signal};
 use tokio::sync::watch;
 use tokio::task::JoinSet;
 
-use crate::topology::{CLUSTER_ID, TRUST_DOMAIN};
+use crate::topology::{CLUSTER_ID, IpFamily, TRUST_DOMAIN};
 
 /// The workload's service account, and the control plane that issues its certificate.
 #[derive(Debug, Clone, clap::Args)]
@@ -158,9 +158,13 @@ async fn serve_connection(
 /// Listens on a port of all IPv4 and IPv6 addresses.
 pub(crate) fn listen(port: u16) -> Result<TcpListener> {
     let listen = || {
-        let socket = tokio::net::TcpSocket::new_v6()?;
+        let address = IpFamily::of_kernel().unspecified();
+        let socket = match address {
+            IpAddr::V4(_) => tokio::net::TcpSocket::new_v4()?,
+            IpAddr::V6(_) => tokio::net::TcpSocket::new_v6()?,
+        };
         socket.set_reuseaddr(true)?;
-        socket.bind(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port))?;
+        socket.bind(SocketAddr::new(address, port))?;
         socket.listen(4096)
     };
     listen().with_context(|| format!("cannot listen on port {port}"))

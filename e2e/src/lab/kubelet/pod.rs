@@ -156,11 +156,18 @@ impl PodRunner {
         if self.host_network() {
             return Some(PodNetwork::Host);
         }
+        let containers = self.pod.spec.iter().flat_map(|spec| &spec.containers);
+        let ports =
+            Vec::from_iter(containers.flat_map(|container| container.ports.iter().flatten()));
         let mut backoff = INITIAL_BACKOFF;
         loop {
             let requested = self.requested_host();
-            let attempt =
-                self.shared.runtimes[&self.node].add(&self.name, self.runtime_uid(), requested);
+            let attempt = self.shared.runtimes[&self.node].add(
+                &self.name,
+                self.runtime_uid(),
+                requested,
+                &ports,
+            );
             match attempt.await {
                 Ok((sandbox, addresses)) => {
                     return Some(PodNetwork::Sandbox(Box::new(sandbox), addresses));

@@ -2,20 +2,21 @@
 //! The lab's DNS server: port 53 over UDP and TCP, in its own network namespace next to the nodes. Logs one line per
 //! query.
 
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::path::{Path, PathBuf};
 
 use anyhow::{Context as _, Result};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 
+use crate::topology::IpFamily;
 use crate::workloads::dns::cluster::records_for;
 use crate::workloads::dns::message::Message;
 use crate::workloads::dns::zone::{Transport, respond};
 
 /// Serves until the process ends. `state` is the lab's state directory.
 pub(crate) async fn serve(state: PathBuf) -> Result<()> {
-    let address = SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), 53);
+    let address = SocketAddr::new(IpFamily::of_kernel().unspecified(), 53);
     let udp = UdpSocket::bind(address).await.context("UDP port 53")?;
     let tcp = TcpListener::bind(address).await.context("TCP port 53")?;
     println!("serving on {address}");

@@ -5,7 +5,7 @@ use std::cell::RefCell;
 use std::collections::HashMap;
 use std::future::Future;
 use std::io;
-use std::net::{Ipv6Addr, SocketAddr};
+use std::net::SocketAddr;
 use std::num::NonZeroU32;
 use std::path::PathBuf;
 use std::rc::Rc;
@@ -21,6 +21,8 @@ use tokio::time::timeout;
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
 
+use crate::topology::IpFamily;
+use crate::workloads::member::listen;
 use crate::workloads::traffic::payload::Receipt;
 use crate::workloads::traffic::{admission, datagrams, http, proxy_protocol, tls, web};
 
@@ -155,16 +157,14 @@ pub(crate) async fn serve(
     });
     for service in services {
         if service.kind == ServerKind::UdpEcho {
-            let socket = UdpSocket::bind((Ipv6Addr::UNSPECIFIED, service.port))
+            let socket = UdpSocket::bind((IpFamily::of_kernel().unspecified(), service.port))
                 .await
                 .with_context(|| format!("cannot bind UDP port {}", service.port))?;
             let state = state.clone();
             tokio::task::spawn_local(async move { datagrams::serve(socket, &state.name).await });
             continue;
         }
-        let listener = listen(service.port)
-            .await
-            .with_context(|| format!("cannot listen on port {}", service.port))?;
+        let listener = listen(service.port)?;
         println!("serving {:?} on port {}", service.kind, service.port);
         let accepting = accept(listener, service.kind, state.clone());
         state.tasks.spawn_local(accepting);
@@ -182,13 +182,6 @@ fn drain_timeout() -> Duration {
     let variable = std::env::vars().find(|(name, _)| name == "DRAIN_SECONDS");
     let seconds = variable.and_then(|(_, value)| value.parse().ok());
     seconds.map_or(DEFAULT_DRAIN_TIMEOUT, Duration::from_secs)
-}
-
-async fn listen(port: u16) -> io::Result<TcpListener> {
-    let socket = tokio::net::TcpSocket::new_v6()?;
-    socket.set_reuseaddr(true)?;
-    socket.bind(SocketAddr::new(Ipv6Addr::UNSPECIFIED.into(), port))?;
-    socket.listen(4096)
 }
 
 async fn accept(listener: TcpListener, kind: ServerKind, state: Rc<ServerState>) {
@@ -388,7 +381,7 @@ mod tests {
 
     #[tokio::test]
     async fn close_serves_queued_connections_and_refuses_new_ones() {
-        let listener = listen(0).await.unwrap();
+        let listener = listen(0).unwrap();
         let address = ("127.0.0.1", listener.local_addr().unwrap().port());
         let mut early = TcpStream::connect(address).await.unwrap();
         let (queued, late) = tokio::join!(biased; close(listener), TcpStream::connect(address));
