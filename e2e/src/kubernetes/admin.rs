@@ -259,7 +259,9 @@ impl Admin {
         let text = |value: &Value| value.as_str().unwrap_or_default().to_owned();
         let spec = &crd["spec"];
         let (group, plural) = (text(&spec["group"]), text(&spec["names"]["plural"]));
-        let version = text(&spec["versions"][0]["name"]);
+        let mut versions = spec["versions"].as_array().into_iter().flatten();
+        let served = versions.find(|version| version["served"] == true);
+        let version = text(&served.context("a CRD serves no version")?["name"]);
         let list = format!("/apis/{group}/{version}/{plural}");
         let deadline = Instant::now() + WAIT_TIMEOUT;
         loop {
