@@ -172,7 +172,7 @@ pub(super) async fn deploy(
     let operator = pod(OPERATOR, OPERATOR, Node::A.name())?;
     let mut pods = vec![configure(
         operator,
-        &operator_settings(mode),
+        &operator_settings(mode, family),
         &options.operator_args,
     )?];
     for node in Node::ALL {
@@ -231,22 +231,27 @@ async fn prepare_node(admin: &Admin, node: Node, mode: IpamMode) -> Result<()> {
     }
 }
 
-fn operator_settings(mode: IpamMode) -> Vec<(&'static str, String)> {
-    let default_pool = format!(
-        "default=ipv4-cidrs:{IPV4_CIDR};ipv4-mask-size:26;ipv6-cidrs:{IPV6_CIDR};ipv6-mask-size:122"
-    );
+fn operator_settings(mode: IpamMode, family: IpFamily) -> Vec<(&'static str, String)> {
+    let mut default_pool = format!("default=ipv4-cidrs:{IPV4_CIDR};ipv4-mask-size:26");
+    let mut cluster_pool = vec![
+        ("CILIUM_CLUSTER_POOL_IPV4_CIDR", IPV4_CIDR),
+        ("CILIUM_CLUSTER_POOL_IPV4_MASK_SIZE", "24"),
+    ];
+    if family == IpFamily::Dual {
+        default_pool += &format!(";ipv6-cidrs:{IPV6_CIDR};ipv6-mask-size:122");
+        cluster_pool.extend([
+            ("CILIUM_CLUSTER_POOL_IPV6_CIDR", IPV6_CIDR),
+            ("CILIUM_CLUSTER_POOL_IPV6_MASK_SIZE", "120"),
+        ]);
+    }
+
     let mut settings = vec![
         ("CILIUM_IPAM", mode.name()),
         ("CILIUM_ENABLE_L2_ANNOUNCEMENTS", "true"),
         ("CILIUM_ENABLE_NODE_IPAM", "true"),
     ];
     match mode {
-        IpamMode::ClusterPool => settings.extend([
-            ("CILIUM_CLUSTER_POOL_IPV4_CIDR", IPV4_CIDR),
-            ("CILIUM_CLUSTER_POOL_IPV4_MASK_SIZE", "24"),
-            ("CILIUM_CLUSTER_POOL_IPV6_CIDR", IPV6_CIDR),
-            ("CILIUM_CLUSTER_POOL_IPV6_MASK_SIZE", "120"),
-        ]),
+        IpamMode::ClusterPool => settings.extend(cluster_pool),
         IpamMode::MultiPool => {
             settings.push(("CILIUM_AUTO_CREATE_CILIUM_POD_IP_POOLS", &default_pool))
         }
