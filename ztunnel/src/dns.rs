@@ -137,7 +137,8 @@ impl Resolver {
         let store = mesh.read();
         let service =
             store.service("kube-system", &format!("kube-dns.kube-system.svc.{domain}"))?;
-        let servers = balance::candidates(&store, service, workload, 53, PortRule::Defined).ok()?;
+        let servers =
+            balance::eligible_endpoints(&store, service, workload, 53, PortRule::Defined, &[]).ok()?;
         let (server, port) = servers.choose(&mut rand::rng())?;
         Some(SocketAddr::new(*server.addresses.first()?, *port))
     }

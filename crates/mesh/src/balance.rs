@@ -7,6 +7,8 @@
 //!                                                                             one ◄─ weight, load ─ best ◄─ locality ─┘
 //! ```
 //!
+//! As under kube-proxy, a terminating pod that still serves is used only if no eligible endpoint is ready.
+//!
 //! Ejected endpoints are removed before localities are compared, so locality failover also reacts to failures that only
 //! this node sees. If all eligible endpoints are ejected, ejection is ignored and all endpoints of the best locality
 //! are used.
@@ -25,9 +27,9 @@ use crate::address::GatewayAddress;
 use crate::endpoint_health::{Endpoint, PickContext};
 use crate::failover::FailureDomain;
 use crate::hash::{self, Key};
-use crate::service::{HealthPolicy, Mode, Scope, Service};
+use crate::service::{Mode, Scope, Service};
 use crate::store::{AddressOwner, Store};
-use crate::workload::{HealthStatus, Workload};
+use crate::workload::Workload;
 
 /// A selected endpoint and its target port.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -163,6 +165,11 @@ pub fn eligible_endpoints<'s>(
             return Err(NoEndpoint::Locality);
         }
     }
+
+    let is_ready = |(workload, _): &Candidate<'_>| service.counts_as_ready(workload);
+    if candidates.iter().any(is_ready) {
+        candidates.retain(is_ready);
+    }
     Ok(candidates)
 }
 
@@ -281,7 +288,7 @@ pub fn server_identities(workload: &Workload, service: Option<&Service>) -> Arc<
     std::iter::once(own).chain(others).cloned().collect()
 }
 
-/// The endpoints that are ready, reachable and serve the port, in any locality.
+/// The endpoints that are ready or draining, reachable and serve the port, in any locality.
 ///
 /// # Errors
 /// Identifies the step that left no endpoint.
@@ -296,10 +303,9 @@ pub fn candidates<'s>(
     if endpoints.is_empty() {
         return Err(NoEndpoint::Empty);
     }
-    let allow_unhealthy = service.load_balancer.health_policy == HealthPolicy::AllowAll;
     let mut ready = endpoints
         .iter()
-        .filter(|workload| allow_unhealthy || workload.status == HealthStatus::Healthy)
+        .filter(|workload| service.counts_as_ready(workload) || workload.draining)
         .peekable();
     if ready.peek().is_none() {
         return Err(NoEndpoint::NoneReady(endpoints.len()));

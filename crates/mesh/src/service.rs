@@ -14,6 +14,7 @@ use spiffe::SpiffeId;
 
 use crate::address::{GatewayAddress, NamespacedHostname, NetworkAddress, NetworkCidr, Ports};
 use crate::cluster_waypoints::ClusterWaypoints;
+use crate::workload::{HealthStatus, Workload};
 
 /// A Kubernetes Service or a host of a ServiceEntry.
 #[derive(Debug, Clone, PartialEq, Eq)]
@@ -85,6 +86,12 @@ impl Balancer {
 }
 
 impl Service {
+    /// Whether an endpoint is ready, or the service also publishes those that are not.
+    pub fn counts_as_ready(&self, endpoint: &Workload) -> bool {
+        endpoint.status == HealthStatus::Healthy
+            || self.load_balancer.health_policy == HealthPolicy::AllowAll
+    }
+
     pub fn balancer_addresses(&self) -> &[IpAddr] {
         self.balancer
             .as_ref()

@@ -7,16 +7,16 @@ use std::sync::Arc;
 use crate::balance::{self, PortRule, locality_rank};
 use crate::endpoint_health::Endpoint;
 use crate::hash::{self, Key};
-use crate::service::{HealthPolicy, Mode, Service};
+use crate::service::{Mode, Service};
 use crate::store::Store;
-use crate::workload::{HealthStatus, Workload};
+use crate::workload::Workload;
 
 #[derive(Debug, Clone, Copy)]
 pub struct UdpEndpoint<'s> {
     /// For an endpoint that only lists a pod's address, that pod.
     pub workload: &'s Arc<Workload>,
     pub address: SocketAddr,
-    /// Whether it is ready, and the service's traffic policy lets this client use it.
+    /// Whether the service's traffic policy lets this client use it, and it is ready, or draining while none is ready.
     pub is_eligible: bool,
 }
 
@@ -42,21 +42,25 @@ pub fn endpoints<'s>(
     let local = store.endpoints(service).iter().filter(|listed| {
         listed.network == source.network && listed.cluster_id == source.cluster_id
     });
+    let is_allowed =
+        |listed: &Workload| !is_strict || locality_rank(scopes, source, listed) == scopes.len();
+    let is_any_ready = local
+        .clone()
+        .any(|listed| is_allowed(listed) && service.counts_as_ready(listed));
+
     let found = local.filter_map(|listed| {
         let ip = *listed
             .addresses
             .iter()
             .min_by_key(|ip| ip.is_ipv4() != dialled.is_ipv4())?;
-        let is_ready = listed.status == HealthStatus::Healthy
-            || balancer.health_policy == HealthPolicy::AllowAll;
+        let serves = service.counts_as_ready(listed) || listed.draining && !is_any_ready;
         Some(UdpEndpoint {
             workload: store
                 .visible_workload(&source.network, ip, Some(&source.namespace))
                 .filter(|_| listed.is_declared())
                 .unwrap_or(listed),
             address: SocketAddr::new(ip, target_port(service, listed, dialled.port())?),
-            is_eligible: is_ready
-                && (!is_strict || locality_rank(scopes, source, listed) == scopes.len()),
+            is_eligible: serves && is_allowed(listed),
         })
     });
     found.collect()

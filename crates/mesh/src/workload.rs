@@ -99,7 +99,7 @@ pub struct WorkloadTemplate {
     pub peer_authentication: Option<Arc<str>>,
     /// Whether its UDP is captured, so that it accepts CONNECT-UDP.
     pub udp_tunnel: bool,
-    /// Whether it is being deleted but still serves, and so keeps its UDP flows.
+    /// Whether it is being deleted but still serves. It keeps its UDP flows, and gets new traffic while no endpoint is ready.
     pub draining: bool,
     /// The UDP ports whose target port is not the one in `services`.
     pub udp_services: Box<[Membership]>,

@@ -16,8 +16,6 @@ use std::collections::BTreeSet;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-use mesh::service::HealthPolicy;
-use mesh::workload::HealthStatus;
 use mesh::{Service, Store, Workload};
 use rand::Rng;
 use rand::seq::SliceRandom as _;
@@ -330,14 +328,9 @@ fn members_named<'a>(
     let cluster =
         clusters.min_by_key(|cluster| (**cluster != *client.cluster, Arc::clone(cluster)));
     named.retain(|endpoint| {
-        Some(&endpoint.cluster_id) == cluster.as_ref() && takes_traffic(service, endpoint)
+        Some(&endpoint.cluster_id) == cluster.as_ref() && service.counts_as_ready(endpoint)
     });
     named
-}
-
-fn takes_traffic(service: &Service, endpoint: &Workload) -> bool {
-    endpoint.status == HealthStatus::Healthy
-        || service.load_balancer.health_policy == HealthPolicy::AllowAll
 }
 
 /// All addresses of a family at which the client's network reaches the service or its members.
@@ -380,7 +373,7 @@ fn addresses(
         None if service.vips.is_empty() => {
             let endpoints = store.endpoints(service).iter();
             endpoints
-                .filter(|endpoint| takes_traffic(service, endpoint))
+                .filter(|endpoint| service.counts_as_ready(endpoint))
                 .filter_map(address_of)
                 .collect()
         }
