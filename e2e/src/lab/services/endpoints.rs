@@ -43,6 +43,8 @@ pub(super) struct NodeRoutes {
 struct Endpoint {
     addresses: Vec<IpAddr>,
     hostname: Option<String>,
+    /// It gets connections only while the Service has no other endpoint, and has no DNS record.
+    is_terminating: bool,
     /// The target of each of the Service's ports, in their order.
     ports: Vec<Option<u16>>,
 }
@@ -111,6 +113,7 @@ impl ServicePlan {
         }
         let listed = spec.cluster_ips.iter().flatten().chain(&spec.cluster_ip);
         let vips: BTreeSet<IpAddr> = listed.filter_map(|ip| ip.parse().ok()).collect();
+        let is_any_ready = endpoints.iter().any(|endpoint| !endpoint.is_terminating);
         let is_headless = spec.cluster_ip.as_deref() == Some("None");
         self.record(host, vips.iter().copied().map(Record::Address));
         for (index, port) in spec.ports.iter().flatten().enumerate() {
@@ -130,6 +133,9 @@ impl ServicePlan {
                 self.local_only.extend(ingress.iter().map(key));
             }
             for endpoint in endpoints {
+                if endpoint.is_terminating && is_any_ready {
+                    continue;
+                }
                 let Some(target) = endpoint.ports[index] else {
                     continue;
                 };
@@ -147,7 +153,7 @@ impl ServicePlan {
                 }
             }
         }
-        for endpoint in endpoints.iter().filter(|_| is_headless) {
+        for endpoint in endpoints.iter().filter(|endpoint| is_headless && !endpoint.is_terminating) {
             for address in endpoint
                 .addresses
                 .iter()
@@ -240,9 +246,9 @@ fn from_pod(service: &str, spec: &ServiceSpec, pod: &Pod) -> Option<Endpoint> {
     let (pod_spec, status) = (pod.spec.as_ref()?, pod.status.as_ref()?);
     let mut conditions = status.conditions.iter().flatten();
     let is_ready = conditions
-        .any(|condition| condition.type_ == "Ready" && condition.status == "True")
-        && pod.metadata.deletion_timestamp.is_none();
-    if !is_ready && spec.publish_not_ready_addresses != Some(true) {
+        .any(|condition| condition.type_ == "Ready" && condition.status == "True");
+    let publishes_all = spec.publish_not_ready_addresses == Some(true);
+    if !is_ready && !publishes_all {
         return None;
     }
     let target = |port: &ServicePort| {
@@ -263,6 +269,7 @@ fn from_pod(service: &str, spec: &ServiceSpec, pod: &Pod) -> Option<Endpoint> {
     };
     let addresses = status.pod_ips.iter().flatten();
     Some(Endpoint {
+        is_terminating: pod.metadata.deletion_timestamp.is_some() && !publishes_all,
         addresses: addresses
             .filter_map(|pod_ip| pod_ip.ip.parse().ok())
             .collect(),
@@ -296,6 +303,7 @@ fn from_slice(spec: &ServiceSpec, slice: &EndpointSlice) -> Vec<Endpoint> {
                 .filter_map(|ip| ip.parse().ok())
                 .collect(),
             hostname: endpoint.hostname.clone(),
+            is_terminating: false,
             ports: spec.ports.iter().flatten().map(target).collect(),
         })
         .collect()
