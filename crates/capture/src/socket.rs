@@ -301,12 +301,14 @@ pub struct Keepalive {
     pub probes: u32,
 }
 
+/// Notices a vanished peer within a minute. The probes also keep the conntrack entry of a half-closed connection, which
+/// expires after 60 s.
 impl Default for Keepalive {
     fn default() -> Self {
         Self {
-            idle: Duration::from_secs(180),
-            interval: Duration::from_secs(180),
-            probes: 9,
+            idle: Duration::from_secs(30),
+            interval: Duration::from_secs(5),
+            probes: 6,
         }
     }
 }

@@ -35,5 +35,7 @@ impl Dial for DirectDialer {
 pub(crate) async fn dial(to: SocketAddr) -> io::Result<TcpStream> {
     let socket = TcpStream::connect(to).await?;
     socket.set_nodelay(true)?;
+    // The client's own probes end at its ztunnel.
+    capture::socket::set_keepalive(&socket, capture::socket::Keepalive::default())?;
     Ok(socket)
 }

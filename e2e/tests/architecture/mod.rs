@@ -44,7 +44,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ),
     (
         "l7-proxy",
-        "attributes linkerd-bridge l7-rules wasm proxy-core hbone mesh xds identity ops spiffe proto admin-api network-policy",
+        "attributes linkerd-bridge l7-rules wasm proxy-core hbone capture mesh xds identity ops spiffe proto admin-api network-policy",
     ),
     ("l7-rules", "attributes mesh identity spiffe proto"),
     (

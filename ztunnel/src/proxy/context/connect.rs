@@ -50,7 +50,7 @@ impl SourceMode {
 /// The kind of peer that a pod's proxy connects to.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum ConnectTarget {
-    /// The pod itself, from the client's address `source` if set. Needs no keepalive: both ends are in the same kernel.
+    /// The pod itself, from the client's address `source` if set.
     Application { source: Option<IpAddr> },
     /// The server of a tunnel that this worker drives.
     Tunnel(WorkerId),
@@ -109,12 +109,11 @@ impl PodContext {
         let tcp = &self.shared.settings.tcp;
         match target {
             ConnectTarget::Application { .. } => tcp.application.apply(&socket)?,
-            ConnectTarget::Tunnel(_) => {
-                tcp.tunnel.apply(&socket)?;
-                set_timeouts(&socket, tcp);
-            }
-            ConnectTarget::Other => set_timeouts(&socket, tcp),
+            ConnectTarget::Tunnel(_) => tcp.tunnel.apply(&socket)?,
+            ConnectTarget::Other => {}
         }
+        // Also towards the application: its replies are routed by a conntrack entry, which only the probes keep.
+        set_timeouts(&socket, tcp);
         let begin = || capture::socket::start_connecting(&socket, to);
         let connecting = match target {
             ConnectTarget::Tunnel(worker) if self.is_local_pod(to.ip()) => {
