@@ -7,6 +7,7 @@
 //! `install` copies the plugin to the node and adds it to the runtime's network configuration. Without an agent, the plugin uses `lookup`.
 
 pub mod api;
+mod flush;
 pub(crate) mod install;
 pub(crate) mod lookup;
 pub(crate) mod plugin;

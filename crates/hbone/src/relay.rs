@@ -41,7 +41,7 @@ use crate::meter::{Direction, Meter};
 use crate::suspended::Attachment;
 
 pub use drain::RESET_GRACE;
-pub(crate) use drain::{flushed, within_grace};
+pub(crate) use drain::{COMPLETE_GRACE, flushed, within_grace};
 pub(crate) use reader::RelayBuffer;
 pub use sockets::{SocketPair, TcpRelayEnd, relay_socket_pair, relay_tcp};
 

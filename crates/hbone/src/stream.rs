@@ -85,6 +85,15 @@ impl Stream {
         }
     }
 
+    /// How long the data from the peer is still forwarded after it has reset the stream.
+    pub(crate) fn reset_grace(&self) -> std::time::Duration {
+        match &self.inner {
+            EngineStream::Native(stream) => stream.reset_grace(),
+            // h2 does not tell whether END_STREAM is among its buffered frames.
+            EngineStream::H2(_) => relay::RESET_GRACE,
+        }
+    }
+
     /// Waits until [`reset`](Self::reset) would discard nothing that was written. The caller bounds the wait.
     pub async fn flushed(&mut self) {
         // The native engine queues a reset after the stream's data.

@@ -11,12 +11,13 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use tokio::io::{AsyncWrite as _, AsyncWriteExt as _};
+use tokio::time::timeout;
 
 use crate::error::TunnelError;
 use crate::meter::{Direction, Meter};
 use crate::poll_budget::{POLL_BUDGET_BYTES, yield_task};
 use crate::relay::{
-    RelayBuffer, RelayEnd, RelayFault, RelayOutcome, RelayProgress, Side, outcome, within_grace,
+    RelayBuffer, RelayEnd, RelayFault, RelayOutcome, RelayProgress, Side, outcome,
 };
 use crate::stop::StopToken;
 use crate::stream::Stream;
@@ -55,11 +56,12 @@ pub fn relay_streams<'a>(
                 return RelayEnd::Finished;
             };
             if let Some(side) = fault.reset_by() {
-                let buffer = match side {
-                    Side::Near => &mut up,
-                    Side::Far => &mut down,
+                let (buffer, grace) = match side {
+                    Side::Near => (&mut up, pair.near.reset_grace()),
+                    Side::Far => (&mut down, pair.far.reset_grace()),
                 };
-                within_grace(pair.drain(side, buffer, meter)).await;
+                // Boxed, so that the timer adds nothing to the relay's size.
+                let _ = Box::pin(timeout(grace, pair.drain(side, buffer, meter))).await;
             }
             fault.into_end(&pair.progress)
         };

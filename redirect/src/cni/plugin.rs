@@ -24,7 +24,7 @@ use serde::Deserialize;
 use serde_json::{Value, json};
 
 use crate::cni::api::{AddReply, AddRequest, DelRequest, GcRequest, PodAddress, PodIp};
-use crate::cni::{api, lookup};
+use crate::cni::{api, flush, lookup};
 
 /// The default name of the agent's DaemonSet, whose pods must start while no agent runs.
 pub(crate) const DAEMON_SET: &str = "istio-cni-node";
@@ -210,6 +210,11 @@ fn del(environment: &BTreeMap<String, String>, stdin: &[u8]) {
     ) else {
         return;
     };
+    if let Some(netns) = environment.get("CNI_NETNS") {
+        // The namespace may be gone already.
+        _ = flush::wait(Path::new(netns));
+    }
+
     let request = DelRequest {
         container_id: container_id.clone(),
         netns: environment.get("CNI_NETNS").cloned(),

@@ -24,7 +24,7 @@ use crate::error::TunnelError;
 use crate::meter::{Direction, Meter};
 use crate::poll_budget::{POLL_BUDGET_BYTES, yield_task};
 use crate::relay::{
-    RESET_GRACE, RelayEnd, RelayFault, RelayOutcome, RelayProgress, Side, SideError, flushed,
+    COMPLETE_GRACE, RESET_GRACE, RelayEnd, RelayFault, RelayOutcome, RelayProgress, Side, SideError, flushed,
     outcome,
 };
 use crate::role::Role;
@@ -32,9 +32,6 @@ use crate::wire;
 
 /// Range of the adaptive read size for an application socket.
 const READ_SIZE_RANGE: std::ops::RangeInclusive<u32> = 16 * 1024..=256 * 1024;
-
-/// How long a socket stays open for the kernel to send the last bytes from a peer that has stopped reading.
-const LINGER_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// An open stream. Dropping it before both directions have ended resets it, or responds 503 if no response was sent.
 pub(crate) struct NativeStream {
@@ -96,6 +93,11 @@ impl NativeStream {
         }
     }
 
+    /// How long the data from the peer is still forwarded after it has reset the stream.
+    pub(crate) fn reset_grace(&self) -> Duration {
+        reset_grace(&mut self.handle.lock(), self.slot)
+    }
+
     /// Resets the stream.
     pub(crate) fn reset(&mut self) {
         let core = &mut *self.handle.lock();
@@ -103,6 +105,13 @@ impl NativeStream {
             .reset(self.slot, self.role.reset_reason().into(), &mut core.out);
         core.has_reset = true;
         core.wake_driver();
+    }
+}
+
+fn reset_grace(core: &mut TunnelCore, slot: Slot) -> Duration {
+    match core.session.entry(slot).receiving() {
+        RecvState::Ended => COMPLETE_GRACE,
+        RecvState::AwaitingResponse | RecvState::Open => RESET_GRACE,
     }
 }
 
@@ -278,12 +287,14 @@ impl NativeRelay {
         }
         let fault = ready!(fault);
         core.session.entry(self.stream.slot).data.suspendable = false;
-        if fault.reset_by().is_none() {
-            return Poll::Ready(fault.into_end(&self.progress));
-        }
+        let grace = match fault.reset_by() {
+            None => return Poll::Ready(fault.into_end(&self.progress)),
+            Some(Side::Near) => RESET_GRACE,
+            Some(Side::Far) => reset_grace(core, self.stream.slot),
+        };
         self.progress.begin_drain(&fault);
         self.resetting = true;
-        let deadline = Box::pin(sleep(RESET_GRACE));
+        let deadline = Box::pin(sleep(grace));
         self.poll_drain(Box::new(PendingReset { fault, deadline }), core, cx)
     }
 
@@ -317,7 +328,7 @@ impl NativeRelay {
         if !std::mem::replace(&mut self.lingers, true) {
             let socket = Arc::clone(&self.socket);
             self.watch = Some(Box::pin(async move {
-                let _ = timeout(LINGER_TIMEOUT, flushed(&socket)).await;
+                let _ = timeout(COMPLETE_GRACE, flushed(&socket)).await;
                 io::ErrorKind::BrokenPipe.into()
             }));
         }

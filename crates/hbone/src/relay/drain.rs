@@ -13,6 +13,9 @@ use tokio::time::{sleep, timeout};
 /// How long a reset is delayed for a receiver that does not accept the data ahead of it.
 pub const RESET_GRACE: Duration = Duration::from_secs(2);
 
+/// The same if the sender had ended its stream, like a Job that has exited. A receiver then expects all of the data.
+pub(crate) const COMPLETE_GRACE: Duration = Duration::from_secs(30);
+
 /// The kernel has no event for an empty send queue once FIN is queued, so it is polled.
 const POLL_INTERVAL: Duration = Duration::from_millis(10);
 
