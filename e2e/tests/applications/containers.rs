@@ -62,6 +62,7 @@ data:
     for folder in /tmp /etc/culvert-settings /usr /var/tmp; do
       if touch $folder/culvert-written 2>/dev/null; then echo $folder is writable; fi
     done
+    until [ -e done ]; do sleep 0.1; done
 "#;
 
 #[test]
@@ -89,13 +90,18 @@ fn a_command_runs_from_the_host_with_its_environment_and_mounts() -> Result<()> 
         |problem: &String| problem.starts_with("Pod outside/") && problem.contains("no ConfigMap");
     assert!(problems.iter().any(is_listed), "{problems:?}");
     lab.apply(SOURCES)?;
+    wait_for_phase(Phase::Running, "")?;
+    let script = "cat /culvert-scratch/file && touch /culvert-scratch/done";
+    assert_eq!(
+        lab.run_ok(&["exec", pod, "--", "sh", "-c", script])?,
+        "prepared\n"
+    );
+
     wait_for_phase(Phase::Succeeded, "")?;
     let expected =
         "gold blue sesame unset command /culvert-scratch prepared\nblue sesame\n/tmp is writable\n";
     assert_eq!(lab.log(pod)?, expected);
     lab.wait_for_log("outside_command_foreign", &["init container is skipped"])?;
-    let contents = lab.run_ok(&["exec", pod, "--", "cat", "/culvert-scratch/file"])?;
-    assert_eq!(contents, "prepared\n");
     for path in [
         "/culvert-scratch",
         "/etc/culvert-settings",

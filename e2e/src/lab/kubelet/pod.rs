@@ -48,6 +48,12 @@ enum PodNetwork {
     Sandbox(Box<Sandbox>, IpPair),
 }
 
+/// How a pod has ended whose containers do not restart.
+struct Completion {
+    phase: Phase,
+    reason: Option<String>,
+}
+
 /// Annotation that requests the last octet of the pod's address, from 10 to 249.
 const HOST_ANNOTATION: &str = "lab.culvert/host";
 /// The annotation on a static pod's mirror pod that holds the kubelet's own UID for the pod.
@@ -70,15 +76,33 @@ impl PodRunner {
             let (pod, volumes);
             (pod, volumes, containers) = self.prepare(&network).await;
             tokio::select! {
-                () = self.run_containers(&network, &pod, &mut containers) => {}
-                () = self.renew(&volumes) => {}
+                completion = self.run_containers(&network, &pod, &mut containers) => Some(completion),
+                () = self.renew(&volumes) => None,
             }
         };
-        tokio::select! {
-            () = running => {}
-            () = self.stop.cancelled() => {}
+        let completion = self.stop.run_until_cancelled(running).await.flatten();
+        match completion {
+            Some(completion) => self.complete(network, &containers, completion).await,
+            None => self.terminate(network, containers).await,
         }
-        self.terminate(network, containers).await;
+    }
+
+    /// Like the kubelet, reports the final phase only after the sandbox is gone.
+    async fn complete(&self, network: PodNetwork, containers: &[ContainerState], completion: Completion) {
+        self.remove_sandbox(&network).await;
+
+        let Completion { phase, reason } = completion;
+        let reporting = async {
+            while !self.report(Some(&network), containers, phase, reason.clone()).await {
+                tokio::time::sleep(MAX_BACKOFF).await;
+            }
+        };
+        self.stop.run_until_cancelled(reporting).await;
+
+        self.stop.cancelled().await;
+        if !self.is_rebooting() {
+            self.clean_up().await;
+        }
     }
 
     /// Writes the volumes and plans the containers. The pod stays pending until every referenced object exists: it may
@@ -301,7 +325,7 @@ impl PodRunner {
         network: &PodNetwork,
         pod: &Pod,
         containers: &mut [ContainerState],
-    ) {
+    ) -> Completion {
         let policy = pod
             .spec
             .as_ref()
@@ -358,13 +382,7 @@ impl PodRunner {
                     container.kill().await;
                 }
                 let reason = problem.filter(|_| phase == Phase::Failed);
-                while !self
-                    .report(Some(network), containers, phase, reason.clone())
-                    .await
-                {
-                    tokio::time::sleep(MAX_BACKOFF).await;
-                }
-                return std::future::pending().await;
+                return Completion { phase, reason };
             }
             let ready = containers.iter().all(|container| container.ready);
             // Retry a failed write, such as on a full disk.
@@ -452,13 +470,17 @@ impl PodRunner {
         for container in &mut containers {
             container.kill().await;
         }
-        if let PodNetwork::Sandbox(sandbox, _) = &network
+        self.remove_sandbox(&network).await;
+        self.clean_up().await;
+    }
+
+    async fn remove_sandbox(&self, network: &PodNetwork) {
+        if let PodNetwork::Sandbox(sandbox, _) = network
             && !self.shared.shutting_down.get()
             && let Err(error) = self.shared.runtimes[&self.node].remove(sandbox).await
         {
             progress(format!("{}: {error:#}", self.name));
         }
-        self.clean_up().await;
     }
 
     fn is_rebooting(&self) -> bool {
