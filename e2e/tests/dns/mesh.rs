@@ -67,8 +67,8 @@ fn a_mesh_response_has_correct_flags_ttl_edns_and_cname() {
     assert_eq!(
         records,
         [
-            "web.shop.shop.svc.cluster.local. CNAME web.shop.",
-            "web.shop. A 10.96.0.10"
+            "web.shop.shop.svc.cluster.local. CNAME web.shop.svc.cluster.local.",
+            "web.shop.svc.cluster.local. A 10.96.0.10"
         ]
     );
     // An IP family that the service lacks: the name exists, the record doesn't.

@@ -111,7 +111,7 @@ fn check_query(message: &[u8]) {
             &reason,
         ));
         let many = Answer {
-            alias_of: Some(1),
+            alias_of: Some("web.shop.svc.cluster.local".to_owned()),
             addresses: (0..5000u32)
                 .map(|n| IpAddr::from(n.to_be_bytes()))
                 .collect(),

@@ -39,8 +39,8 @@ impl Transport {
 /// The mesh's answer to an address query.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Answer {
-    /// If set, the queried name is a CNAME for its first this many labels, which own the addresses.
-    pub alias_of: Option<usize>,
+    /// If set, the queried name is a CNAME for this one, which owns the addresses.
+    pub alias_of: Option<String>,
     /// All addresses of the queried family. Empty means NODATA.
     pub addresses: Vec<IpAddr>,
 }
@@ -63,8 +63,9 @@ pub fn answer(query: &Query, transport: Transport, answer: &Answer) -> Vec<u8> {
     let mut writer = ResponseWriter::new(query, transport, Rcode::NO_ERROR);
     message::set_flags(&mut writer.bytes, AUTHORITATIVE, RECURSION_AVAILABLE);
     let mut owner = QUESTION_POINTER;
-    if let Some(labels) = answer.alias_of.filter(|_| !answer.addresses.is_empty()) {
-        let target = query.leading_labels(labels);
+    if !answer.addresses.is_empty()
+        && let Some(target) = answer.alias_of.as_deref().and_then(message::encode_name)
+    {
         match writer.record(QUESTION_POINTER, RecordType::CNAME, &target) {
             Some(data_at) => owner = 0xc000 | data_at,
             None => return writer.finish(None),

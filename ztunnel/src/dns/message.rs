@@ -204,14 +204,7 @@ impl Query {
     /// Builds a recursive query for `host`. Returns `None` if it is not a valid DNS name.
     pub fn for_host(host: &str, record_type: RecordType) -> Option<Self> {
         let mut message = vec![0, 0, RECURSION_DESIRED, 0, 0, 1, 0, 0, 0, 0, 0, 0];
-        for label in host.trim_end_matches('.').split('.') {
-            let length = u8::try_from(label.len())
-                .ok()
-                .filter(|length| (1..=MAX_LABEL).contains(&usize::from(*length)))?;
-            message.push(length);
-            message.extend(label.as_bytes());
-        }
-        message.push(0);
+        message.extend(encode_name(host)?);
         message.extend(record_type.0.to_be_bytes());
         message.extend(CLASS_IN.to_be_bytes());
         Self::parse(&message).ok()
@@ -277,17 +270,6 @@ impl Query {
             })
             .collect();
         format!("{}.", labels.join("."))
-    }
-
-    /// The first `count` labels in wire format, with the terminating root label.
-    pub(super) fn leading_labels(&self, count: usize) -> Vec<u8> {
-        let mut name = Vec::new();
-        for label in self.labels().take(count) {
-            name.push(u8::try_from(label.len()).expect("broken invariant: a label is short"));
-            name.extend(label);
-        }
-        name.push(0);
-        name
     }
 
     /// The labels of the name, without the root.
@@ -611,6 +593,20 @@ fn edns(message: &[u8], mut offset: usize, counts: &[u16; 4]) -> Result<Option<E
         });
     }
     Ok(found)
+}
+
+/// A name in wire format, with the terminating root label. `None` if it is not a valid name.
+pub(super) fn encode_name(host: &str) -> Option<Vec<u8>> {
+    let mut name = Vec::new();
+    for label in host.trim_end_matches('.').split('.') {
+        let length = u8::try_from(label.len())
+            .ok()
+            .filter(|length| (1..=MAX_LABEL).contains(&usize::from(*length)))?;
+        name.push(length);
+        name.extend(label.as_bytes());
+    }
+    name.push(0);
+    (name.len() <= MAX_NAME).then_some(name)
 }
 
 #[cfg(test)]

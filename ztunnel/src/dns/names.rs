@@ -61,10 +61,21 @@ pub enum NameScope {
 #[derive(Debug, Clone, PartialEq, Eq)]
 struct ServiceMatch<'a> {
     service: &'a Arc<Service>,
-    /// If a search domain was stripped, the number of leading labels that form the CNAME target.
-    alias_of: Option<usize>,
+    kind: MatchKind,
     /// The endpoints that have the name, if it is that of a headless Service's pod.
     members: Option<Vec<&'a Arc<Workload>>>,
+}
+
+impl ServiceMatch<'_> {
+    /// The name that the cluster's resolver would have answered for. A wildcard has none.
+    fn full_name(&self, queried: &str) -> Option<String> {
+        let service = &self.service.hostname;
+        match (self.kind, &self.members) {
+            (MatchKind::Wildcard, _) => None,
+            (MatchKind::Exact, None) => Some(service.to_string()),
+            (MatchKind::Exact, Some(_)) => Some(format!("{}.{service}", queried.split('.').next()?)),
+        }
+    }
 }
 
 /// Decides whether to answer or forward a query. Addresses are shuffled.
@@ -75,11 +86,10 @@ pub fn decide(
     query: &Query,
     rng: &mut impl Rng,
 ) -> Decision {
-    let found = query
-        .host()
-        .filter(|_| query.is_internet_class())
-        .and_then(|host| find(store, domains, client, &host));
-    let Some(found) = found else {
+    let Some(host) = query.host().filter(|_| query.is_internet_class()) else {
+        return Decision::Forward(NameScope::External);
+    };
+    let Some(found) = find(store, domains, client, &host) else {
         return Decision::Forward(NameScope::External);
     };
     let Some(family) = query.family() else {
@@ -88,7 +98,7 @@ pub fn decide(
     let mut addresses = addresses(store, &found, client, family);
     addresses.shuffle(rng);
     Decision::Answer(Answer {
-        alias_of: found.alias_of,
+        alias_of: found.full_name(&host).filter(|name| *name != *host),
         addresses,
     })
 }
@@ -154,10 +164,10 @@ fn search<'a>(
     host: &str,
     lookup: impl Fn(&str) -> Option<(&'a Arc<Service>, MatchKind)> + Copy,
 ) -> Option<ServiceMatch<'a>> {
-    if let Some((service, _)) = with_expansions(domains, client, host, lookup) {
+    if let Some((service, kind)) = with_expansions(domains, client, host, lookup) {
         return Some(ServiceMatch {
             service,
-            alias_of: None,
+            kind,
             members: None,
         });
     }
@@ -183,11 +193,7 @@ fn search<'a>(
             }
             Some(ServiceMatch {
                 service,
-                alias_of: match kind {
-                    MatchKind::Exact => Some(stripped.split('.').count()),
-                    // The queried name matches the wildcard too, so no CNAME is needed.
-                    MatchKind::Wildcard => None,
-                },
+                kind,
                 members: None,
             })
         })

@@ -246,23 +246,22 @@ async fn mesh_names_are_answered_over_both_transports_and_ip_families() {
     let (node, _agent) = start(&[DEBUG_LOG]).await;
     let upstream = FakeUpstream::start(&node.server);
     let vip = SERVICE_VIP.to_string();
+    let with_alias = [format!("→ {ECHO_HOST}"), vip];
     for name in [ECHO_HOST, "echo", "echo.default", "Echo.Default.svc"] {
+        let expected = &with_alias[usize::from(name == ECHO_HOST)..];
         let query = build_query(name, 1);
         let v6 = Ipv6Addr::LOCALHOST.into();
         assert_eq!(
             addresses(&over_udp(&node.client, LOOPBACK, &query)),
-            [vip.as_str()]
+            expected
         );
-        assert_eq!(
-            addresses(&over_udp(&node.client, v6, &query)),
-            [vip.as_str()]
-        );
-        assert_eq!(addresses(&over_tcp(&node.client, &query)), [vip.as_str()]);
+        assert_eq!(addresses(&over_udp(&node.client, v6, &query)), expected);
+        assert_eq!(addresses(&over_tcp(&node.client, &query)), expected);
     }
     let searched = build_query("echo.default.default.svc.cluster.local", 1);
     assert_eq!(
         addresses(&over_udp(&node.client, LOOPBACK, &searched)),
-        ["→ echo.default", &vip]
+        with_alias
     );
     assert_eq!(
         addresses(&over_udp(

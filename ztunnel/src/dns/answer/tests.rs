@@ -90,7 +90,7 @@ fn ipv6_addresses_are_encoded() {
 fn an_alias_is_answered_with_its_target_and_the_targets_addresses() {
     let query = query("Echo.Shop.shop.svc.cluster.local", RecordType::A);
     let records = Answer {
-        alias_of: Some(2),
+        alias_of: Some("echo.shop.svc.cluster.local".to_owned()),
         ..addresses(1)
     };
     let message = answer(&query, Transport::Udp, &records);
@@ -98,13 +98,13 @@ fn an_alias_is_answered_with_its_target_and_the_targets_addresses() {
     assert_eq!(
         read(&message),
         [
-            owned("Echo.Shop.shop.svc.cluster.local", "Echo.Shop"),
-            owned("Echo.Shop", "10.0.0.0"),
+            owned("Echo.Shop.shop.svc.cluster.local", "echo.shop.svc.cluster.local"),
+            owned("echo.shop.svc.cluster.local", "10.0.0.0"),
         ]
     );
     // Without addresses, the CNAME is omitted too.
     let empty = Answer {
-        alias_of: Some(2),
+        alias_of: Some("echo.shop.svc.cluster.local".to_owned()),
         ..addresses(0)
     };
     assert!(read(&answer(&query, Transport::Udp, &empty)).is_empty());
@@ -169,7 +169,7 @@ fn a_cname_that_does_not_fit_sets_tc() {
     let host = vec!["x".repeat(58); 4].join(".") + ".svc.cluster.local";
     let query = query(&host, RecordType::A);
     let records = Answer {
-        alias_of: Some(4),
+        alias_of: Some(host.replace('x', "y")),
         ..addresses(3)
     };
     let message = answer(&query, Transport::Udp, &records);
@@ -233,11 +233,11 @@ proptest! {
         labels in prop::collection::vec("[a-z0-9-]{1,40}", 1..6),
         count in 0u32..400,
         payload in any::<u16>(),
-        alias in prop::option::of(1usize..5),
+        alias_of in prop::option::of("[a-z]{1,40}(\\.[a-z]{1,40}){0,4}"),
     ) {
         let Some(query) = Query::for_host(&labels.join("."), RecordType::A) else { return Ok(()) };
         let query = with_edns(&query, payload, 0, 0);
-        let records = Answer { alias_of: alias.filter(|n| *n <= labels.len()), ..addresses(count) };
+        let records = Answer { alias_of, ..addresses(count) };
         let message = answer(&query, Transport::Udp, &records);
         prop_assert!(message.len() <= usize::from(payload.max(512)));
         read(&message);

@@ -309,7 +309,6 @@ fn exercise(message: &[u8]) {
         Ok(query) => {
             query.host();
             query.display_name();
-            query.leading_labels(3);
             is_response_to(&query, 0x1234, message);
         }
         Err(error) => {

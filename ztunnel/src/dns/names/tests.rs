@@ -66,24 +66,16 @@ fn endpoint(name: &str, owner: &Service, addresses: &[&str]) -> Workload {
     })
 }
 
-/// Formats the decision for a query: the sorted addresses, `-` for NODATA, or `forward`. For a CNAME, appends the
-/// number of labels in its target.
+/// Formats the decision for a query: the sorted addresses, `-` for NODATA, or `forward`.
 fn resolve(store: &Store, client: Client<'_>, host: &str, record_type: RecordType) -> String {
     let query = Query::for_host(host, record_type).unwrap();
     match decide(store, &domains(), client, &query, &mut rng()) {
         Decision::Forward(NameScope::External) => "forward".to_owned(),
         Decision::Forward(NameScope::Mesh) => "forward known".to_owned(),
-        Decision::Answer(Answer {
-            alias_of,
-            mut addresses,
-        }) => {
+        Decision::Answer(Answer { addresses, .. }) if addresses.is_empty() => "-".to_owned(),
+        Decision::Answer(Answer { mut addresses, .. }) => {
             addresses.sort();
-            let mut parts: Vec<String> = addresses.iter().map(IpAddr::to_string).collect();
-            if parts.is_empty() {
-                parts.push("-".to_owned());
-            }
-            parts.extend(alias_of.map(|labels| format!("alias of {labels}")));
-            parts.join(" ")
+            Vec::from_iter(addresses.iter().map(IpAddr::to_string)).join(" ")
         }
     }
 }
@@ -130,7 +122,7 @@ fn short_names_are_expanded_by_the_search_path() {
 }
 
 #[test]
-fn a_search_domain_makes_the_name_an_alias() {
+fn a_search_domain_is_stripped() {
     let store = store(vec![
         service("shop", "echo.shop.svc.cluster.local", &["10.96.0.1"]),
         service("shop", "api.example.com", &["240.0.0.1"]),
@@ -138,21 +130,47 @@ fn a_search_domain_makes_the_name_an_alias() {
     ]);
     for (host, expected) in [
         // Search path expansions, which a stub resolver tries before the name itself.
-        ("echo.shop.shop.svc.cluster.local", "10.96.0.1 alias of 2"),
+        ("echo.shop.shop.svc.cluster.local", "10.96.0.1"),
         ("echo.shop.svc.cluster.local", "10.96.0.1"),
         ("api.example.com", "240.0.0.1"),
         (
             "api.example.com.shop.svc.cluster.local",
-            "240.0.0.1 alias of 3",
+            "240.0.0.1",
         ),
-        ("api.example.com.svc.cluster.local", "240.0.0.1 alias of 3"),
-        ("api.example.com.cluster.local", "240.0.0.1 alias of 3"),
+        ("api.example.com.svc.cluster.local", "240.0.0.1"),
+        ("api.example.com.cluster.local", "240.0.0.1"),
         // The queried name matches the wildcard just like the stripped one.
         ("x.wild.example.com.shop.svc.cluster.local", "240.0.0.2"),
         // Another namespace's search domain is not the client's: only `svc.cluster.local` is stripped.
         ("api.example.com.bank.svc.cluster.local", "forward"),
     ] {
         check(&store, host, expected);
+    }
+}
+
+#[test]
+fn any_other_form_of_a_name_is_an_alias_of_the_full_name() {
+    let full = "echo.bank.svc.cluster.local";
+    let store = store(vec![
+        service("bank", full, &["10.96.0.1"]),
+        service("shop", "api.example.com", &["240.0.0.1"]),
+        service("shop", "*.wild.example.com", &["240.0.0.2"]),
+    ]);
+    for (host, expected) in [
+        (full, None),
+        ("ECHO.bank.svc.cluster.local", None),
+        ("echo.bank", Some(full)),
+        ("echo.bank.svc", Some(full)),
+        ("echo.bank.svc.shop.svc.cluster.local", Some(full)),
+        ("api.example.com", None),
+        ("api.example.com.svc.cluster.local", Some("api.example.com")),
+        ("x.wild.example.com", None),
+    ] {
+        let query = Query::for_host(host, RecordType::A).unwrap();
+        let Decision::Answer(answer) = decide(&store, &domains(), CLIENT, &query, &mut rng()) else {
+            panic!("{host} is forwarded");
+        };
+        assert_eq!(answer.alias_of.as_deref(), expected, "{host}");
     }
 }
 
@@ -445,7 +463,7 @@ fn an_entry_of_another_namespace_answers_for_no_name_that_the_search_path_comple
         (
             "example.com",
             "example.com.shop.svc.cluster.local",
-            "192.0.2.1 alias of 2",
+            "192.0.2.1",
         ),
     ] {
         let store = store(vec![Service {
