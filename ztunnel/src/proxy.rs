@@ -8,7 +8,7 @@
 //! | [`inbound`] | 15008 | HBONE to the pod |
 //! | [`passthrough`] | 15006 | plaintext to the pod |
 //! | [`linkerd`] | 15006 | Linkerd's mutual TLS to port 4143 of the pod |
-//! | [`dns`] | 15053 | the pod's DNS queries |
+//! | [`dns`] | 15053, 15054 | the pod's DNS queries, and its UDP to the addresses of ServiceEntries |
 //! | [`udp`] | 15001, 15006, 15008 | the pod's other UDP, if it opts in |
 
 pub(crate) mod connections;

@@ -361,6 +361,12 @@ fn pick_upstream(
         if service.load_balancer.mode == Mode::Passthrough {
             return Ok(None);
         }
+        if service.ports.target(port).is_none()
+            && let Some(host) = own_host(store, service)
+        {
+            return Ok(Some(balance::upstream((host, port), service)));
+        }
+
         let (rule, context) = (PortRule::Defined, input.pick_context);
         let eligible =
             balance::eligible_endpoints(store, service, source, port, rule, context.tried);
@@ -379,6 +385,13 @@ fn pick_upstream(
         port,
         service: None,
     }))
+}
+
+/// The endpoint of a ServiceEntry that resolves its own host name. DNS capture hides that host's address, so what the
+/// entry does not describe must still lead there: UDP, and TCP to other ports.
+pub(crate) fn own_host<'s>(store: &'s Store, service: &Service) -> Option<&'s Arc<Workload>> {
+    let mut endpoints = store.endpoints(service).iter();
+    endpoints.find(|endpoint| endpoint.hostname == service.hostname && endpoint.addresses.is_empty())
 }
 
 fn to_workload(

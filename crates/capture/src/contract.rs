@@ -2,8 +2,10 @@
 //! Ports, marks, addresses and table names that the capture rules and ztunnel must agree on. They match Istio
 //! ambient's, so that either component can be replaced with Istio's.
 
-use std::net::{Ipv4Addr, Ipv6Addr};
+use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 use std::ops::RangeInclusive;
+
+use ipnet::IpNet;
 
 /// Outbound connections of the pod are redirected here.
 pub const OUTBOUND_PORT: u16 = 15001;
@@ -13,6 +15,13 @@ pub const INBOUND_PLAINTEXT_PORT: u16 = 15006;
 pub const INBOUND_HBONE_PORT: u16 = 15008;
 /// DNS queries of the pod are redirected here (UDP and TCP).
 pub const DNS_PORT: u16 = 15053;
+/// The pod's other UDP to [`ALLOCATED_RANGES`] is redirected here. Istio has no such port.
+pub const ENTRY_UDP_PORT: u16 = 15054;
+/// The default ranges of the addresses that DNS capture returns for ServiceEntries.
+pub const ALLOCATED_RANGES: [IpNet; 2] = [
+    IpNet::new_assert(IpAddr::V4(Ipv4Addr::new(240, 240, 0, 0)), 16),
+    IpNet::new_assert(IpAddr::V6(Ipv6Addr::new(0x2001, 2, 0, 0, 0, 0, 0, 0)), 48),
+];
 /// SOCKS5, if enabled.
 pub const SOCKS5_PORT: u16 = 15080;
 

@@ -5,7 +5,7 @@
 use std::io;
 use std::net::SocketAddr;
 
-use capture::contract::{DNS_PORT, INBOUND_HBONE_PORT, UDP_PORTS};
+use capture::contract::{DNS_PORT, ENTRY_UDP_PORT, INBOUND_HBONE_PORT, UDP_PORTS};
 use capture::socket_table::{tcp_listeners, udp_listeners, udp_sockets};
 
 /// Whether the DNS port has both a UDP and a TCP listener.
@@ -34,7 +34,7 @@ pub(crate) fn has_other_udp() -> io::Result<bool> {
     Ok(udp_sockets()?
         .iter()
         .map(SocketAddr::port)
-        .any(|port| port != DNS_PORT && !UDP_PORTS.contains(&port)))
+        .any(|port| ![DNS_PORT, ENTRY_UDP_PORT].contains(&port) && !UDP_PORTS.contains(&port)))
 }
 
 fn has_port(sockets: &[SocketAddr], port: u16) -> bool {

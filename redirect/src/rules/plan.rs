@@ -9,9 +9,9 @@
 //!  ztunnel ── as the peer ──► application; the reply carries the connection mark ──► rule ──► table 100 ──► ztunnel
 //! ```
 //! On the node, kubelet probes get a tag or a source address by which the pod recognizes them ([`super::probes`]).
-//! Names, chains and rule order are those of Istio ambient's nftables mode. Besides the tag, there is one extra rule:
+//! Names, chains and rule order are those of Istio ambient's nftables mode. Besides the tag, there are two additions.
 //! ztunnel's connections to the application from a client's address are tracked in a different conntrack zone than the
-//! client's own.
+//! client's own. And UDP to the allocated address of a ServiceEntry goes to ztunnel, which knows the host.
 
 mod host;
 mod machine;
@@ -23,7 +23,7 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use capture::contract::{
-    CONNECTION_MARK, DNS_PORT, INBOUND_HBONE_PORT, INBOUND_PLAINTEXT_PORT, MANGLE_TABLE, NAT_TABLE,
+    ALLOCATED_RANGES, CONNECTION_MARK, DNS_PORT, ENTRY_UDP_PORT, UDP_CAPTURED_MARK, INBOUND_HBONE_PORT, INBOUND_PLAINTEXT_PORT, MANGLE_TABLE, NAT_TABLE,
     ORIGINAL_SOURCE_MARK, ORIGINAL_SOURCE_ZONE, OUTBOUND_PORT, PACKET_MARK, RAW_TABLE, ROUTE_TABLE,
     RULE_PRIORITY, UDP_TABLE,
 };
@@ -311,7 +311,7 @@ fn nat_table(options: &PodOptions) -> Table {
     }
 }
 
-/// Redirects DNS queries and outbound connections.
+/// Redirects DNS queries, UDP to the addresses that only the DNS proxy knows, and outbound connections.
 fn outbound_rules(captured: Families, dns: Dns, skipped: &Skipped) -> Vec<Rule> {
     let families = families(captured);
     let mut output = Vec::new();
@@ -332,6 +332,18 @@ fn outbound_rules(captured: Families, dns: Dns, skipped: &Skipped) -> Vec<Rule> 
                     Match::PacketMark(CmpOp::Ne, PACKET_MARK),
                 ],
                 Action::Redirect(DNS_PORT),
+            )
+        }));
+        output.extend(families.clone().map(|family| {
+            let [v4, v6] = ALLOCATED_RANGES;
+            rule(
+                [
+                    Match::DestinationRange(if family == Family::V4 { v4 } else { v6 }),
+                    Match::Transport(Transport::Udp),
+                    Match::PacketMark(CmpOp::Ne, PACKET_MARK),
+                    Match::PacketMark(CmpOp::Ne, UDP_CAPTURED_MARK),
+                ],
+                Action::Redirect(ENTRY_UDP_PORT),
             )
         }));
     }

@@ -243,6 +243,32 @@ impl PodContext {
         }
     }
 
+    /// Where a datagram goes: to the host of a ServiceEntry that resolves its own name, and otherwise to `destination`.
+    pub(crate) async fn resolve_udp(
+        &self,
+        source: &Workload,
+        destination: SocketAddr,
+    ) -> Result<SocketAddr, Failure> {
+        let host = {
+            let store = self.shared.mesh.read();
+            let service =
+                store.service_by_vip(&source.network, destination.ip(), Some(&source.namespace));
+            service.and_then(|service| route::own_host(&store, service).cloned())
+        };
+        let Some(host) = host else {
+            return Ok(destination);
+        };
+
+        let resolver = &self.shared.host_resolver;
+        let resolving = resolver.resolve(self.dns_sockets(), source, &host.hostname, destination.ip());
+        let ip = Box::pin(resolving).await.map_err(|reason| route::RouteError::UnresolvedHost {
+            workload: host.uid.clone(),
+            host: host.hostname.clone(),
+            reason,
+        })?;
+        Ok(SocketAddr::new(ip, destination.port()))
+    }
+
     pub(crate) fn drain_signal(&self) -> DrainSignal {
         self.drain.subscribe()
     }

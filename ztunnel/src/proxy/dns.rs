@@ -20,6 +20,7 @@
 //! Idle connections are closed after `DNS_TCP_IDLE_TIMEOUT`. The listeners are on the pod's loopback, so only the pod
 //! can query them.
 
+mod entry_udp;
 mod lookup;
 mod outbound;
 mod serve;

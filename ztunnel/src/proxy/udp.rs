@@ -16,7 +16,7 @@ pub(super) mod exchange;
 mod flows;
 mod handover;
 pub(super) mod inbound;
-mod outbound;
+pub(super) mod outbound;
 mod tunnelled;
 
 use std::cell::RefCell;

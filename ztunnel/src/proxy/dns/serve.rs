@@ -11,6 +11,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use capture::Netns;
+use capture::contract::ENTRY_UDP_PORT;
 use capture::socket::ListenOptions;
 use parking_lot::Mutex;
 use socket2::SockRef;
@@ -23,7 +24,7 @@ use tokio::time::timeout;
 use tracing::{Instrument as _, debug, info_span, warn};
 
 use super::lookup::{QueryFailure, QueryOrigin, addressed_server};
-use super::{DnsProxy, MAX_CONNECTIONS_PER_POD, MAX_QUERIES_PER_CONNECTION, MAX_QUERIES_PER_POD};
+use super::{DnsProxy, MAX_CONNECTIONS_PER_POD, MAX_QUERIES_PER_CONNECTION, MAX_QUERIES_PER_POD, entry_udp};
 use crate::config::{DnsListen, InPodConfig, Ipv6, PortReuse};
 use crate::dns::answer::Transport;
 use crate::dns::cache::Cache;
@@ -43,6 +44,7 @@ const PEEK_INTERVAL: Duration = Duration::from_millis(5);
 pub(crate) struct Listeners {
     udp: Vec<StdUdpSocket>,
     tcp: Vec<StdListener>,
+    entry_udp: Vec<StdUdpSocket>,
 }
 
 /// Binds the pod's listeners. Skips IPv6 if the pod's loopback does not have it.
@@ -77,6 +79,15 @@ pub(crate) fn listen(
             Err(error) => return Err(error),
         }
     }
+
+    for socket in &listeners.udp {
+        let address = SocketAddr::new(socket.local_addr()?.ip(), ENTRY_UDP_PORT);
+        // An application may have the port. Its DNS is served all the same.
+        match capture::socket::udp_at(netns, address, Some(inpod.mark), reuse_port) {
+            Ok(socket) => listeners.entry_udp.push(socket),
+            Err(error) => warn!(%address, %error, "cannot relay the pod's UDP to ServiceEntries"),
+        }
+    }
     Ok(listeners)
 }
 
@@ -108,6 +119,10 @@ pub(crate) fn serve(pod: &Arc<PodContext>, proxy: &Arc<DnsProxy>, listeners: Lis
     let span = || info_span!("dns_proxy", wl = %pod.info);
     for socket in listeners.udp {
         let served = ops::task::supervised("DNS listener", Arc::clone(&server).serve_udp(socket));
+        pod.spawn(served.instrument(span()));
+    }
+    for socket in listeners.entry_udp {
+        let served = ops::task::supervised("UDP relay", entry_udp::serve(Arc::clone(pod), socket));
         pod.spawn(served.instrument(span()));
     }
     for listener in listeners.tcp {

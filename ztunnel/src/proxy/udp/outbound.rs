@@ -26,6 +26,7 @@ use crate::proxy::connections::{
 use crate::proxy::context::PodContext;
 use crate::proxy::network_policies::{CheckedFlow, Inbound, denied};
 use crate::proxy::outbound::{PodDialer, labels};
+use crate::route::RouteError;
 use crate::route::required_keys::RequiredKeys;
 use crate::route::udp::{ANY_PORT, UdpInput, UdpRoute};
 use crate::telemetry::{
@@ -81,6 +82,8 @@ struct OutboundFlow<'a> {
     pod: &'a Arc<PodContext>,
     entry: &'a Entry,
     source: Arc<Workload>,
+    /// The address that the client dialled, or that of the host behind it.
+    destination: SocketAddr,
     route: UdpRoute,
 }
 
@@ -89,18 +92,17 @@ impl<'a> OutboundFlow<'a> {
         let Ends { local, remote } = entry.ends;
         let shared = &pod.shared;
         let source = pod.workload_for_outbound(local.ip(), remote).await?;
-        if let Some(on_demand) = &shared.on_demand {
-            on_demand
-                .fetch(&shared.mesh, |store| required_keys(store, &source, remote))
-                .await?;
-        }
+        fetch(pod, &source, remote).await?;
+        let destination = pod.resolve_udp(&source, remote).await?;
+        fetch(pod, &source, destination).await?;
 
-        let route = with_input(&source, entry, |input| input.route(&shared.mesh.read()))?;
+        let route = route(&shared.mesh.read(), &source, entry, destination)?;
         *entry.endpoint.lock() = route.endpoint;
         Ok(Self {
             pod,
             entry,
             source,
+            destination,
             route,
         })
     }
@@ -175,6 +177,7 @@ impl<'a> OutboundFlow<'a> {
             pod,
             entry,
             source,
+            destination,
             route,
         } = self;
         if let Some(client) = self.reversed_client() {
@@ -191,7 +194,7 @@ impl<'a> OutboundFlow<'a> {
         }
 
         let store = pod.shared.mesh.read();
-        match with_input(source, entry, |input| input.policy_flow(&store, route)) {
+        match with_input(source, entry, *destination, |input| input.policy_flow(&store, route)) {
             Some(flow) => CheckedFlow::outbound(flow)
                 .admit(&store, tracked)
                 .map_err(denied),
@@ -241,7 +244,7 @@ impl<'a> OutboundFlow<'a> {
         let shared = &self.pod.shared;
         if let Some(on_demand) = &shared.on_demand
             && !on_demand.prefetch(&shared.mesh, |store| {
-                required_keys(store, &self.source, self.entry.ends.remote)
+                required_keys(store, &self.source, self.destination)
             })
         {
             return true;
@@ -252,7 +255,7 @@ impl<'a> OutboundFlow<'a> {
         let is_unchanged =
             std::mem::replace(checked_generation, store.generation()) == store.generation();
         is_unchanged && self.route.relay_to.is_none()
-            || with_input(&self.source, self.entry, |input| input.route(&store)).is_ok_and(
+            || route(&store, &self.source, self.entry, self.destination).is_ok_and(
                 |route| {
                     route.endpoint == self.route.endpoint && route.relay_to == self.route.relay_to
                 },
@@ -284,6 +287,7 @@ impl<'a> OutboundFlow<'a> {
             entry,
             source,
             route,
+            ..
         } = self;
         entry.peer.get_or_init(|| workload.identity.clone());
         let key = PoolKey {
@@ -325,12 +329,32 @@ impl<'a> OutboundFlow<'a> {
     }
 }
 
-fn with_input<T>(source: &Workload, entry: &Entry, decide: impl FnOnce(UdpInput<'_>) -> T) -> T {
+/// Fetches the resources for a destination if on-demand xDS is enabled.
+pub(crate) async fn fetch(pod: &PodContext, source: &Workload, destination: SocketAddr) -> Result<(), Failure> {
+    let shared = &pod.shared;
+    if let Some(on_demand) = &shared.on_demand {
+        on_demand
+            .fetch(&shared.mesh, |store| required_keys(store, source, destination))
+            .await?;
+    }
+    Ok(())
+}
+
+fn route(store: &Store, source: &Workload, entry: &Entry, destination: SocketAddr) -> Result<UdpRoute, RouteError> {
+    let mut route = with_input(source, entry, destination, |input| input.route(store))?;
+    // Passed on unchanged, the datagrams would go to an address that leads nowhere.
+    if destination != entry.ends.remote && route.endpoint.is_none() {
+        route.relay_to.get_or_insert(destination);
+    }
+    Ok(route)
+}
+
+fn with_input<T>(source: &Workload, entry: &Entry, destination: SocketAddr, decide: impl FnOnce(UdpInput<'_>) -> T) -> T {
     let endpoint = *entry.endpoint.lock();
     decide(UdpInput {
         source,
         client: entry.ends.local,
-        destination: entry.ends.remote,
+        destination,
         endpoint,
         was_tunnelled: &|address| entry.tunnelled().is_recent(address),
     })
