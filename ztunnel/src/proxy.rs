@@ -18,6 +18,7 @@ pub(crate) mod dry_run;
 pub(crate) mod inbound;
 mod linkerd;
 pub(crate) mod network_policies;
+pub(crate) mod new_waypoints;
 mod open_routes;
 pub(crate) mod outbound;
 pub(crate) mod passthrough;

@@ -272,6 +272,15 @@ pub fn route(store: &Store, input: RouteInput<'_>, rng: &mut impl Rng) -> Route 
     reroute_declared(store, &input, route, rng)
 }
 
+/// Whether the destination has a waypoint of its own, and a new connection would go there.
+pub(crate) fn leads_to_waypoint(store: &Store, input: &RouteInput<'_>, rng: &mut impl Rng) -> bool {
+    let (ip, client) = (input.destination.ip(), &*input.source.namespace);
+    let addressed = store.service_by_vip(input.network, ip, Some(client));
+    // Otherwise only the endpoints of another cluster can be behind one.
+    addressed.is_none_or(|service| service.waypoints().next().is_some())
+        && matches!(to_destination(store, input, rng), Route::Waypoint { .. })
+}
+
 fn to_destination(store: &Store, input: &RouteInput<'_>, rng: &mut impl Rng) -> Route {
     let (ip, client) = (input.destination.ip(), &*input.source.namespace);
     let addressed = store.service_by_vip(input.network, ip, Some(client));

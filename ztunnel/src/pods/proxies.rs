@@ -14,7 +14,7 @@ use mesh::{PodUid, Workload};
 use ops::metrics::Metrics;
 use parking_lot::Mutex;
 use tokio::sync::watch;
-use tokio::time::{sleep_until, timeout};
+use tokio::time::{sleep, sleep_until, timeout};
 use tracing::{info, warn};
 
 use super::pod_proxy::PodProxy;
@@ -25,6 +25,7 @@ use crate::limits::PodLimitersView;
 use crate::proxy::context::{Capture, PodContext, SharedState, StartError};
 use crate::proxy::dns::DnsProxy;
 use crate::proxy::dry_run::{DryRunCandidates, DryRunReport};
+use crate::proxy::new_waypoints;
 use crate::proxy::resume::ServedPods;
 use crate::proxy::suspended::PodId;
 use crate::route::ProxyPorts;
@@ -286,6 +287,16 @@ impl Proxies {
                 changed = changes.changed() => if changed.is_err() { return },
                 Some(()) = OptionFuture::from(next_check.map(sleep_until)) => {}
                 () = self.shared.reauthorize.notified() => {}
+            }
+        }
+    }
+
+    /// Closes the connections that skip a waypoint. Runs for the lifetime of the process.
+    pub(crate) async fn watch_waypoints(&self) {
+        loop {
+            sleep(new_waypoints::CHECK_INTERVAL).await;
+            for pod in self.snapshot() {
+                new_waypoints::check(&pod.context);
             }
         }
     }

@@ -84,6 +84,8 @@ pub(crate) struct ConnectionView {
     pub protocol: &'static str,
     /// The latest authorization decision, as text. Policies are enforced only on inbound.
     pub verdict: Option<Arc<str>>,
+    /// The original destination of an outbound TCP connection that passes no waypoint or gateway.
+    pub direct_to: Option<SocketAddr>,
 }
 
 /// The destination that the client requested.
@@ -149,6 +151,8 @@ struct Entry {
     info: Arc<SharedInfo>,
     port: u16,
     stopped: Option<StopReason>,
+    /// Whether it skipped its destination's waypoint at the last check.
+    skips_waypoint: bool,
     waker: Option<Waker>,
 }
 
@@ -245,6 +249,7 @@ impl ConnectionTracker {
             port: view.src.port(),
             info: SharedInfo::intern(attrs, view),
             stopped: state.all_stopped,
+            skips_waypoint: false,
             waker: None,
         });
         TrackedConnection {
@@ -282,6 +287,22 @@ impl ConnectionTracker {
                 false
             });
         }
+    }
+
+    /// Stops the direct connections whose destination has a waypoint at this call and had one at the previous call.
+    /// Returns how many.
+    pub(crate) fn drain_direct(&self, mut has_waypoint: impl FnMut(SocketAddr) -> bool) -> usize {
+        let mut stopped = 0;
+        for shard in &self.shards {
+            for (_, entry) in &mut shard.state.lock().entries {
+                let skips = entry.info.view.direct_to.is_some_and(&mut has_waypoint);
+                if std::mem::replace(&mut entry.skips_waypoint, skips) && skips {
+                    entry.set_verdict("its destination now has a waypoint".into());
+                    stopped += usize::from(shard.stop(entry, StopReason::Denied));
+                }
+            }
+        }
+        stopped
     }
 
     /// Stops all open connections and any that are registered later.
@@ -480,6 +501,7 @@ mod tests {
             actual_dst: ([10, 0, 0, 2], 80).into(),
             protocol: "TCP",
             verdict: None,
+            direct_to: attrs.is_none().then(|| ([10, 96, 0, 1], port).into()),
         };
         connections.track(worker, attrs, view)
     }
@@ -522,6 +544,20 @@ mod tests {
         assert_eq!(view.inbound[0].verdict.as_deref(), Some("allowed"));
         assert_eq!(view.outbound[0].src.port(), 3);
         assert_eq!((view.inbound.len(), view.outbound.len()), (2, 1));
+    }
+
+    #[test]
+    fn a_direct_connection_is_stopped_at_the_second_check_that_finds_a_waypoint() {
+        let connections = ConnectionTracker::new(1);
+        let mut skipping = track(&connections, 1, None);
+        let mut detached_again = track(&connections, 2, None);
+        let mut inbound = track(&connections, 1, to_port(80));
+
+        assert_eq!(connections.drain_direct(|_| true), 0);
+        assert_eq!(connections.drain_direct(|to| to.port() == 1), 1);
+        assert_eq!(connections.drain_direct(|_| true), 0);
+        assert!(stopped(&mut skipping).is_ready());
+        assert!(stopped(&mut detached_again).is_pending() && stopped(&mut inbound).is_pending());
     }
 
     #[test]

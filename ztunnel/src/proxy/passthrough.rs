@@ -159,6 +159,7 @@ impl PlaintextClient<'_> {
             actual_dst: destination,
             protocol: transport,
             verdict: None,
+            direct_to: None,
         };
         let tracked = pod.connections.track(worker, Some(attrs.clone()), view);
 

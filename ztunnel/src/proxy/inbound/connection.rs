@@ -151,6 +151,7 @@ impl InboundContext {
             actual_dst: destination,
             protocol: transport,
             verdict: None,
+            direct_to: None,
         };
         let tracked = pod
             .connections

@@ -295,6 +295,7 @@ impl Hop {
             actual_dst: self.to,
             protocol,
             verdict: None,
+            direct_to: (self.role == HopRole::Destination).then_some(ctx.original),
         }
     }
 

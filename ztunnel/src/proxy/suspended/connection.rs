@@ -85,6 +85,9 @@ pub(crate) struct ConnectionState {
     age_micros: u64,
     #[prost(message, optional, tag = 17)]
     flow: Option<FlowState>,
+    /// An outbound connection that passes no waypoint or gateway.
+    #[prost(bool, tag = 18)]
+    is_direct: bool,
 }
 
 /// The ends that NetworkPolicies see.
@@ -178,6 +181,7 @@ impl ConnectionState {
         let labels = &record.info.labels;
         Self {
             protocol: view.protocol.to_owned(),
+            is_direct: view.direct_to.is_some(),
             source_address: view.src.to_string(),
             logged_destination: record.info.destination.to_string(),
             actual_destination: view.actual_dst.to_string(),
@@ -273,6 +277,7 @@ impl ConnectionState {
                 actual_dst,
                 protocol,
                 verdict: None,
+                direct_to: original.filter(|_| self.is_direct),
             },
             flow: self
                 .flow

@@ -147,6 +147,7 @@ impl<'a> OutboundFlow<'a> {
             actual_dst: next_hop,
             protocol,
             verdict: None,
+            direct_to: None,
         };
         (
             pod.shared.recorder.open(pod.home, info),
