@@ -31,6 +31,7 @@ use proxy_core::bootstrap;
 use proxy_core::config::AdminPorts;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
+use tokio::time::sleep_until;
 use tracing::{info, warn};
 
 use crate::admin;
@@ -165,6 +166,10 @@ pub async fn run(mut config: Config, logs: Logs) -> anyhow::Result<()> {
         "policy enforcement",
         enforce_policy_changes(Arc::clone(&proxy), east_west),
     );
+    let is_waypoint = matches!(config.mode, Mode::Waypoint);
+    if is_waypoint {
+        task::spawn("new replicas", rollout::share_clients(Arc::clone(&proxy)));
+    }
     let mut serving = tokio::spawn(serve(
         Arc::clone(&proxy),
         listeners,
@@ -181,16 +186,26 @@ pub async fn run(mut config: Config, logs: Logs) -> anyhow::Result<()> {
         () = draining.requested() => info!("shutdown requested by the admin port"),
         result = &mut serving => return result.context("serving panicked")?,
     }
-    // The readiness response names this task, which explains why the pod is not ready.
-    let _not_ready = readiness.register("drain");
-    shutdown.start();
+
     let drain_deadline = config
         .drain_deadline
         .max(state.read().drain_duration().unwrap_or_default());
+    let stop_at = tokio::time::Instant::now() + drain_deadline;
+    if is_waypoint && !draining.is_draining() {
+        tokio::select! {
+            () = rollout::wait_for_successor(&proxy) => {}
+            () = sleep_until(stop_at) => warn!("no other replica became ready in the grace period"),
+            _ = ops::shutdown::terminated() => warn!("second signal, not waiting for another replica"),
+        }
+    }
+
+    // The readiness response names this task, which explains why the pod is not ready.
+    let _not_ready = readiness.register("drain");
+    shutdown.start();
     info!(limit = ?drain_deadline, "draining");
     tokio::select! {
         result = serving => result.context("serving panicked")??,
-        () = tokio::time::sleep(drain_deadline) => {
+        () = sleep_until(stop_at) => {
             warn!(open = proxy.connections.count(), "drain deadline reached, closing open connections");
         }
         signal = ops::shutdown::terminated() => {

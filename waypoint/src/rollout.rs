@@ -1,17 +1,26 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Keeps a new replica that lacks a plugin or a key from replacing one that has it.
-//!
-//! A rollout stops at a replica that is not ready. Without another ready replica, a part of the traffic is better than
-//! none, so the replica then serves.
+//! What a replica does about the other replicas, so that rollouts, evictions and scaling fail no call.
+
+use std::collections::BTreeSet;
+use std::sync::Arc;
+use std::time::Duration;
 
 use l7_proxy::proxy::Proxy;
+use l7_proxy::state::own_workload;
 use mesh::workload::HealthStatus;
-use tracing::warn;
+use tokio::time::{sleep, timeout};
+use tracing::{info, warn};
 
 use crate::gateway::Gateway;
 use crate::plugins::Plugins;
 
+/// How long a change of a pod may take to reach all proxies.
+const PROPAGATION_TIME: Duration = Duration::from_secs(2);
+
 /// Waits until this replica lacks nothing, or no other replica is ready.
+///
+/// A rollout stops at a replica that is not ready, so one that lacks a plugin or a key does not replace one that has it.
+/// Without another ready replica, a part of the traffic is better than none.
 pub(crate) async fn wait_until_complete(
     proxy: &Proxy,
     plugins: &Plugins,
@@ -45,6 +54,56 @@ pub(crate) async fn wait_until_complete(
             _ = plugin_states.changed() => {}
         }
     }
+}
+
+/// Waits while clients have only this replica, although its pod is being deleted.
+pub(crate) async fn wait_for_successor(proxy: &Proxy) {
+    let mut changes = proxy.state.subscribe();
+    let is_own = |test: fn(&mesh::Workload) -> bool| {
+        own_workload(&proxy.state.read().mesh, &proxy.local).is_ok_and(|own| test(own))
+    };
+    // Without its Service, the Gateway is being deleted too, and no successor will come.
+    let is_needed = || is_own(|own| !own.services.is_empty()) && other_endpoints(proxy).is_empty();
+
+    // The signal can arrive before the news of the deletion. If none comes, the container is only being restarted.
+    let deletion = async {
+        while is_needed() && !is_own(|own| own.draining) && changes.changed().await.is_ok() {}
+    };
+    if timeout(PROPAGATION_TIME, deletion).await.is_err() || !is_needed() {
+        return;
+    }
+
+    info!("serving until another replica is ready");
+    while is_needed() && changes.changed().await.is_ok() {}
+    sleep(PROPAGATION_TIME).await;
+}
+
+/// Lets the HTTP clients reconnect whenever another replica has become ready. Otherwise long-lived connections would give it no load.
+pub(crate) async fn share_clients(proxy: Arc<Proxy>) {
+    let mut changes = proxy.state.subscribe();
+    let mut known = other_endpoints(&proxy);
+    while changes.changed().await.is_ok() {
+        let ready = other_endpoints(&proxy);
+        sleep(PROPAGATION_TIME).await;
+        if !ready.is_subset(&known) {
+            proxy.retire_connections();
+        }
+        known = ready;
+    }
+}
+
+/// The UIDs of the other ready pods behind this waypoint's Service.
+fn other_endpoints(proxy: &Proxy) -> BTreeSet<Arc<str>> {
+    let mesh = &proxy.state.read().mesh;
+    let Ok(own) = own_workload(mesh, &proxy.local) else {
+        return BTreeSet::new();
+    };
+
+    let names = own.services.iter().map(|membership| &membership.service);
+    let services = names.filter_map(|name| mesh.service(&name.namespace, &name.hostname));
+    let endpoints = services.flat_map(|service| mesh.endpoints(service));
+    let others = endpoints.filter(|pod| pod.uid != own.uid && pod.status == HealthStatus::Healthy);
+    others.map(|pod| pod.uid.clone()).collect()
 }
 
 /// Another pod of this proxy's Deployment that is ready.

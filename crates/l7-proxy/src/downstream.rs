@@ -135,6 +135,8 @@ pub(crate) struct DownstreamConnection {
     /// `None` while Linkerd support is off.
     pub(crate) linkerd_client: Option<Box<LinkerdClient>>,
     is_retired: AtomicBool,
+    /// The proxy's count when the connection was accepted.
+    retirements: u32,
     pub(crate) retired: Notify,
 }
 
@@ -198,6 +200,7 @@ impl DownstreamConnection {
         let history = service.and_then(|service| proxy.history.for_service(&service.key()));
         Self {
             info: peer.connection_info(),
+            retirements: proxy.retirements.load(Ordering::Relaxed),
             linkerd_client: LinkerdClient::of(&proxy, &peer),
             proxy,
             peer,
@@ -228,6 +231,13 @@ impl DownstreamConnection {
     pub(crate) fn retire(&self) {
         self.is_retired.store(true, Ordering::Relaxed);
         self.retired.notify_one();
+    }
+
+    /// Applies [`Proxy::retire_connections`].
+    pub(crate) fn retire_if_asked(&self) {
+        if self.retirements != self.proxy.retirements.load(Ordering::Relaxed) {
+            self.retire();
+        }
     }
 
     /// Records that the connection failed before it reached an endpoint.

@@ -5,6 +5,7 @@ pub(crate) mod protocol_cache;
 
 use std::net::IpAddr;
 use std::sync::Arc;
+use std::sync::atomic::{AtomicU32, Ordering};
 use std::time::Duration;
 
 use admin_api::cause::Code;
@@ -65,6 +66,8 @@ pub struct Proxy {
     /// The open connections, by the namespace of their client.
     pub connection_quota: SharedQuota,
     pub draining: DrainSignal,
+    /// Counts the calls of [`Self::retire_connections`].
+    pub(crate) retirements: AtomicU32,
     pub protocol_cache: ProtocolCache,
     pub hostnames: DnsCache,
     pub tls: TlsConfigCache,
@@ -139,6 +142,7 @@ impl Proxy {
             upgrades: parts.upgrades,
             dial_guard: parts.dial_guard,
             draining: parts.draining,
+            retirements: AtomicU32::new(0),
             protocol_cache: ProtocolCache::default(),
             tls: TlsConfigCache::default(),
             rate_limits: BucketStore::default(),
@@ -215,6 +219,11 @@ impl Proxy {
             let denial = denial.or_else(|| caller.connection_denial(&xds, attrs.endpoint.get()?));
             denial.map_or(ConnectionVerdict::Allowed, ConnectionVerdict::Denied)
         })
+    }
+
+    /// Closes each open HTTP connection gracefully, after its next request.
+    pub fn retire_connections(&self) {
+        self.retirements.fetch_add(1, Ordering::Relaxed);
     }
 
     /// Whether an address belongs to another pod of this one's Deployment.

@@ -83,6 +83,7 @@ pub(crate) fn respond(
     request: Request<Incoming>,
     framing: FramingResult,
 ) -> impl Future<Output = Response<ResponseBody>> {
+    downstream.retire_if_asked();
     let request = Box::new(request.map(Source::Left).into_parts());
     async move {
         let mut ctx = RequestContext::new(&downstream, &request.0);
