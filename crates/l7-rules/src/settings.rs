@@ -37,6 +37,8 @@ pub struct Settings {
     pub authorizers: Box<[Authorizer]>,
     /// Whether responses name the deciding policy rule in a header.
     pub explain: bool,
+    /// Whether requests to hosts outside the cluster keep the headers with the client's identity and address.
+    pub names_client_outside: bool,
     /// Deny-all rules for traffic that is addressed to a workload.
     pub deny_all: Box<[DenyAllRule]>,
     /// The plugins for traffic that is not addressed to a service, which is all traffic of an ingress gateway.
@@ -107,6 +109,7 @@ impl Settings {
             trust_domains: trust_domains.map(|domain| domain.as_str().into()).collect(),
             authorizers: authorizers.collect(),
             explain: waypoint.explain,
+            names_client_outside: waypoint.names_client_outside,
             deny_all: deny_all.collect(),
             plugins: PluginList::compile(&waypoint.plugins)?,
             telemetry: pattern::with_budgets(|| {

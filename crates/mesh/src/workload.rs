@@ -222,6 +222,10 @@ impl Workload {
         rest.starts_with(b"/networking.istio.io/") || rest.starts_with(b"/discovery.k8s.io/")
     }
 
+    pub fn is_pod(&self) -> bool {
+        self.uid_after_cluster().starts_with(b"//Pod/")
+    }
+
     /// Whether it is an inline endpoint of a ServiceEntry.
     pub(crate) fn is_entry_endpoint(&self) -> bool {
         self.uid_after_cluster()

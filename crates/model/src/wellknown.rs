@@ -41,6 +41,8 @@ pub(crate) const CANARY_WEIGHT: &str = "istio.io/use-waypoint-canary-weight";
 pub(crate) const WAYPOINT_FOR: &str = "istio.io/waypoint-for";
 /// Annotation of a Gateway or GatewayClass: how ztunnel hands traffic to a waypoint that it captures.
 pub(crate) const INBOUND_BINDING: &str = "ambient.istio.io/waypoint-inbound-binding";
+/// On a waypoint's Gateway: hosts outside the cluster learn the client's identity and address too.
+pub(crate) const XFCC_CLIENT_IDENTITY: &str = "ambient.istio.io/xfcc-include-client-identity";
 /// Label of a pod: the Gateway that it belongs to.
 pub const GATEWAY_NAME: &str = "gateway.networking.k8s.io/gateway-name";
 /// Annotation of a Gateway: the service account that it runs as.

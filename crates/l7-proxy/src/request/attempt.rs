@@ -530,7 +530,16 @@ impl Forwarder<'_> {
         }
 
         if !inbound::applies(&chosen.workload) {
-            return Ok(None);
+            let hides_client = chosen.transport == UpstreamTransport::Plain
+                && !chosen.workload.is_pod()
+                && matches!(self.origin, Origin::Client(_))
+                && xds.listeners.is_none()
+                && xds.settings.as_ref().is_none_or(|settings| !settings.names_client_outside);
+            return Ok(hides_client.then(|| {
+                let mut anonymous = Box::new(request.clone());
+                super::outgoing::remove_client(anonymous.headers_mut(), caller.ip);
+                anonymous
+            }));
         }
         let to = inbound::target(&xds, chosen);
         if let Some(policy) = caller.check(&xds, &to, Some(request))? {

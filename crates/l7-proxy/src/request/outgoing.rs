@@ -171,6 +171,23 @@ impl RequestContext<'_> {
     }
 }
 
+/// Removes what the waypoint has added about its client. The client's own `X-Forwarded-For` stays.
+pub(super) fn remove_client(headers: &mut HeaderMap, client: std::net::IpAddr) {
+    validate::remove_header(headers, &CLIENT_CERT);
+    validate::remove_header(headers, &LINKERD_CLIENT_ID);
+
+    let Some(list) = headers.get(FORWARDED_FOR).and_then(|list| list.to_str().ok()) else {
+        return;
+    };
+    let (earlier, last) = list.rsplit_once(", ").unwrap_or(("", list));
+    if last.parse() == Ok(client) {
+        match HeaderValue::from_str(earlier) {
+            Ok(earlier) if !earlier.is_empty() => headers.insert(FORWARDED_FOR, earlier),
+            _ => headers.remove(FORWARDED_FOR),
+        };
+    }
+}
+
 /// Generates a random UUID (version 4).
 fn random_id() -> [u8; 36] {
     let bits: u128 = rand::random();

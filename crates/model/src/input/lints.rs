@@ -34,7 +34,8 @@ const LABELS: [&str; 11] = [
     wellknown::WORKLOAD_NAME[0],
 ];
 
-const ANNOTATIONS: [&str; 13] = [
+const ANNOTATIONS: [&str; 14] = [
+    wellknown::XFCC_CLIENT_IDENTITY,
     wellknown::IGNORE_GUARD,
     wellknown::CANARY_WEIGHT,
     wellknown::INBOUND_BINDING,

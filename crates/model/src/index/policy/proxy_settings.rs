@@ -65,6 +65,7 @@ impl Derivation for ProxySettings {
             trust_domains,
             authorizers: authorizers(state, &name.namespace),
             explain: gateway.is_some_and(|gateway| gateway.explain_policies),
+            names_client_outside: gateway.is_some_and(|gateway| gateway.names_client_outside),
             token_rules: Vec::new(),
             closures: plugins
                 .blocks

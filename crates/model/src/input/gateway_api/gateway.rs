@@ -33,6 +33,8 @@ pub(crate) struct Gateway {
     pub network_gateway: Option<NetworkGateway>,
     /// Whether its waypoints name the deciding policy rule in their responses.
     pub explain_policies: bool,
+    /// Whether hosts outside the cluster learn the client's identity and address.
+    pub names_client_outside: bool,
     /// The service accounts whose `X-Forwarded-For` its waypoints trust, as `namespace/name`.
     pub trusted_gateways: Vec<String>,
     /// The service account that its pods run as.
@@ -123,6 +125,7 @@ pub(crate) fn parse(gateway: &kinds::Gateway) -> Parsed<Gateway> {
         listeners,
         network_gateway: network_gateway::parse(gateway, &mut problems),
         explain_policies: annotation(meta, wellknown::EXPLAIN_POLICIES) == Some("true"),
+        names_client_outside: annotation(meta, wellknown::XFCC_CLIENT_IDENTITY) == Some("true"),
         trusted_gateways: annotation(meta, wellknown::TRUSTED_GATEWAYS)
             .map(|text| trusted_gateways(text, &mut problems))
             .unwrap_or_default(),

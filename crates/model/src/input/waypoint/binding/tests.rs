@@ -13,6 +13,7 @@ fn gateway(waypoint_for: Option<WaypointFor>) -> Gateway {
         network_gateway: None,
         has_mistaken_consent: false,
         explain_policies: false,
+        names_client_outside: false,
         trusted_gateways: Vec::new(),
         service_account: String::new(),
     }
