@@ -39,7 +39,8 @@ const SHARED_BYTES: [&str; 5] = [
 ];
 
 /// Rarely set fields, boxed to keep their messages small.
-const BOXED: [&str; 8] = [
+const BOXED: [&str; 9] = [
+    ".istio.workload.Workload.exclusions",
     ".istio.workload.Workload.network_policy",
     ".istio.security.Authorization.network_policy",
     ".istio.workload.Service.cluster_waypoints",

@@ -54,6 +54,10 @@ networkPolicy:
   # Whether the IPAM agent lets tunnels pass, and leaves their traffic to the mesh. On a running cluster, set it only after
   # `enforce` has been rolled out.
   passTunnels: false
+capture:
+  # The namespaces whose pods may exempt ports and addresses from capture, and so from policy, with Istio's
+  # traffic.sidecar.istio.io/exclude* annotations (docs/application-behaviour.md).
+  trafficExclusionNamespaces: []
 udp:
   # Whether namespaces and pods with the label culvert.io/udp=enabled have their UDP tunnelled (docs/guides/udp.md).
   enabled: false

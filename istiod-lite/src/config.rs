@@ -209,6 +209,7 @@ impl Config {
             linkerd: linkerd(&mut reader),
             remote_trust_domains: reader.parse("REMOTE_TRUST_DOMAINS"),
             enforces_network_policy: reader.parse("ENFORCE_NETWORK_POLICY"),
+            exclusion_namespaces: reader.list("TRAFFIC_EXCLUSION_NAMESPACES"),
             cidr_groups: reader.parse("CIDR_GROUPS_ENABLED"),
             ingress_namespace: Some(reader.parse::<String>("K8S_INGRESS_NS"))
                 .filter(|namespace| !namespace.is_empty())

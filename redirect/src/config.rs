@@ -35,6 +35,7 @@ pub struct Config {
     /// The text of its selectors, unless they are the default.
     pub(crate) selectors: Option<String>,
     pub(crate) dns: Dns,
+    pub(crate) exclusion_namespaces: Vec<String>,
     /// `probe_key` is unset here. It is filled in once the self-test shows that the kernel can tag probes.
     pub(crate) host: HostOptions,
     pub(crate) probes: ProbeMode,
@@ -94,6 +95,7 @@ impl Config {
             health: reader.parse("HEALTH_ADDRESS"),
             monitoring: reader.parse("MONITORING_ADDRESS"),
             dns: reader.select_by_bool("AMBIENT_DNS_CAPTURE", Dns::Captured, Dns::Untouched),
+            exclusion_namespaces: reader.list("TRAFFIC_EXCLUSION_NAMESPACES"),
             host: HostOptions {
                 families: reader.select_by_bool("AMBIENT_IPV6", Families::Dual, Families::V4),
                 kubelet_uid: reader.number("KUBELET_UID"),

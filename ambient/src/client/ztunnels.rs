@@ -294,6 +294,15 @@ pub(crate) struct Pod {
     pub(crate) is_ready: bool,
     /// No Deployment or DaemonSet owns it.
     pub(crate) is_bare: bool,
+    /// Of its first container, those with a literal value.
+    pub(crate) variables: std::collections::BTreeMap<String, String>,
+}
+
+impl MeshPods {
+    /// A setting of the node agents.
+    pub(crate) fn agent_variable(&self, name: &str) -> Option<&str> {
+        self.agents.first()?.variables.get(name).map(String::as_str)
+    }
 }
 
 impl Pod {
@@ -334,6 +343,10 @@ fn pods(list: &[kubernetes::Pod], node: Option<&str>) -> Vec<Pod> {
         is_terminating: pod.metadata.deletion_timestamp.is_some(),
         is_ready: pod.is_ready(),
         is_bare: pod.metadata.owner_references.is_empty(),
+        variables: (pod.spec.containers.iter().take(1))
+            .flat_map(|main| &main.env)
+            .filter_map(|variable| Some((variable.name.clone(), variable.value.clone()?)))
+            .collect(),
     });
     let mut pods: Vec<Pod> = found
         .filter(|pod| node.is_none_or(|node| pod.node == node))

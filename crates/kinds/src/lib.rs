@@ -27,6 +27,7 @@ mod defect;
 pub mod diagnostic;
 mod documents;
 mod event;
+pub mod exclusions;
 mod gateway_api;
 pub mod gateway_policy;
 mod istio;

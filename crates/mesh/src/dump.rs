@@ -136,6 +136,8 @@ struct WorkloadDump<'a> {
     udp_tunnel: bool,
     #[serde(skip_serializing_if = "is_default")]
     draining: bool,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    exclusions: Option<&'a crate::workload::Exclusions>,
     #[serde(skip_serializing_if = "is_default")]
     east_west_gateway: bool,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -189,6 +191,7 @@ impl Serialize for Workload {
             native_tunnel: self.native_tunnel,
             udp_tunnel: self.udp_tunnel,
             draining: self.draining,
+            exclusions: self.exclusions.as_deref(),
             east_west_gateway: self.east_west_gateway,
             remote_ingresses: strings(&self.remote_ingresses),
             remote_name: self.remote_name.as_deref(),

@@ -94,6 +94,7 @@ impl Interner {
             remote_name: _,
             member: _,
             linkerd: _,
+            exclusions: _,
             network_policy,
             peer_authentication: _,
             udp_tunnel: _,

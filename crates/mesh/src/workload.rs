@@ -5,6 +5,7 @@
 //! others are in a shared [`WorkloadTemplate`].
 
 mod addresses;
+mod exclusions;
 mod linkerd;
 mod name;
 
@@ -19,6 +20,7 @@ use spiffe::SpiffeId;
 use crate::address::{GatewayAddress, NamespacedHostname, Ports};
 use crate::pod_uid::PodUid;
 pub use addresses::IpAddresses;
+pub use exclusions::Exclusions;
 pub use linkerd::{Linkerd, Relay};
 pub use name::WorkloadName;
 
@@ -93,6 +95,7 @@ pub struct WorkloadTemplate {
     pub member: Option<Box<MemberName>>,
     /// Set if it accepts Linkerd's mutual TLS.
     pub linkerd: Option<Arc<Linkerd>>,
+    pub exclusions: Option<Box<Exclusions>>,
     /// What NetworkPolicies can match. `None` unless it is a pod of this cluster, and the mesh enforces them.
     pub network_policy: Option<Arc<network_policy::Pod>>,
     /// NAMESPACE/NAME of the PeerAuthentication that sets its mode, if the control plane names it.
@@ -162,6 +165,7 @@ impl Workload {
             remote_name: None,
             member: None,
             linkerd: None,
+            exclusions: None,
             network_policy: None,
             peer_authentication: None,
             udp_tunnel: false,
@@ -244,10 +248,11 @@ impl Workload {
         self.protocol == TunnelProtocol::Hbone || self.waypoint.is_some() || self.has_sidecar()
     }
 
-    /// The tunnel protocol for one of its ports. A port that Linkerd's annotation skips has none.
+    /// The tunnel protocol for one of its ports. A port that an annotation exempts from capture has none.
     pub fn protocol_for(&self, port: u16) -> TunnelProtocol {
-        match &self.linkerd {
-            Some(linkerd) if linkerd.skips(port) => TunnelProtocol::None,
+        match (&self.linkerd, &self.exclusions) {
+            (Some(linkerd), _) if linkerd.skips(port) => TunnelProtocol::None,
+            (_, Some(excluded)) if excluded.has_inbound_port(port) => TunnelProtocol::None,
             _ => self.protocol,
         }
     }

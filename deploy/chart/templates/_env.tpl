@@ -48,6 +48,9 @@ whose entries replace those of the same name. They come last, so that they can r
 {{- if (.Values.networkPolicy).enforce }}
 - {name: ENFORCE_NETWORK_POLICY, value: "true"}
 {{- end }}
+{{- with (.Values.capture).trafficExclusionNamespaces }}
+- {name: TRAFFIC_EXCLUSION_NAMESPACES, value: {{ join "," . | quote }}}
+{{- end }}
 {{- if .Values.istiod.watchSecrets }}
 - {name: WATCH_SECRETS, value: "true"}
 {{- end }}
@@ -76,6 +79,9 @@ whose entries replace those of the same name. They come last, so that they can r
 - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
 # Probes keep the node's source address. `rewritten` is Istio's method, and the fallback if the kernel cannot tag.
 - {name: KUBELET_PROBES, value: tagged}
+{{- with (.Values.capture).trafficExclusionNamespaces }}
+- {name: TRAFFIC_EXCLUSION_NAMESPACES, value: {{ join "," . | quote }}}
+{{- end }}
 {{- if (.Values.udp).enabled }}
 # For the preflight.
 - {name: ENABLE_UDP, value: "true"}

@@ -179,6 +179,8 @@ const VARIABLES: &[Variable] = &[
     variable("LEASE_RETRY_PERIOD", "2s",
         "Interval between attempts to acquire or renew the Lease; less than the renew deadline")
         .flag("lease-retry-period"),
+    variable("TRAFFIC_EXCLUSION_NAMESPACES", "", "Namespaces whose pods may exempt ports and addresses from capture and policy, separated by commas; set it on the node agent too")
+        .flag("traffic-exclusion-namespaces").syntax(Syntax::List),
     variable("ENFORCE_NETWORK_POLICY", "false", "Whether ztunnels and waypoints enforce Kubernetes NetworkPolicies on the ports and peers inside tunnels")
         .flag("enforce-network-policy").syntax(Syntax::BOOLEAN),
     variable("CIDR_GROUPS_ENABLED", "false", "Whether to read CiliumCIDRGroups, to which AuthorizationPolicies can refer")

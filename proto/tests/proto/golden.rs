@@ -104,6 +104,7 @@ fn workload_workload() {
             udp_services: Default::default(),
             udp_tunnel: false,
             draining: false,
+            exclusions: None,
             uid: text("u"),
             name: text("n"),
             namespace: text("s"),

@@ -35,7 +35,7 @@ use crate::enroll::{
 };
 use crate::rules::nftables::SetMembers;
 use crate::rules::plan::{
-    CaptureScope, Dns, Families, PodOptions, PodPlan, Skipped, Udp, pod_plan, reduced_plan,
+    CaptureScope, Dns, Families, PodOptions, PodPlan, Skipped, Udp, pod_plan, reduced_plan, skipped_by_linkerd,
 };
 use crate::rules::probes::{ProbeKey, ProbeOptions, ProbeSources};
 use crate::zds::server::PodAcks;
@@ -52,6 +52,8 @@ pub(crate) struct NodeOptions {
     pub enrolment: EnrolmentSettings,
     pub families: Families,
     pub dns: Dns,
+    /// The namespaces in which Istio's exclusion annotations count.
+    pub exclusion_namespaces: Vec<String>,
     pub probe_sources: ProbeSources,
     /// None where probes are rewritten.
     pub probe_key: Option<ProbeKey>,
@@ -400,15 +402,18 @@ impl AgentState {
             let mut ports = pod.named_ports.iter();
             ports.find_map(|(own, number)| (own == name).then_some(*number))
         };
+
+        let mut skipped = Skipped::default();
+        if node.enrolment.linkerd != LinkerdAnnotations::None {
+            let own = Annotations::from_map(&pod.annotations);
+            skipped = skipped_by_linkerd(&own, &self.namespace_of(pod).1, &named);
+        }
+        if node.exclusion_namespaces.contains(&pod.namespace) {
+            skipped.extend(Skipped::parse(&pod.annotations, &named).0);
+        }
+
         PodOptions {
-            skipped: match node.enrolment.linkerd {
-                LinkerdAnnotations::None => Skipped::default(),
-                _ => Skipped::for_pod(
-                    &Annotations::from_map(&pod.annotations),
-                    &self.namespace_of(pod).1,
-                    &named,
-                ),
-            },
+            skipped,
             udp: udp::requested(pod, &self.namespace_of(pod).0),
             probes: ProbeOptions {
                 sources: node.probe_sources,

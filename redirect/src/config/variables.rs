@@ -37,6 +37,10 @@ const VARIABLES: &[Variable] = &[
     variable("EXCLUDE_NAMESPACES", "kube-system",
         "Namespaces whose pods are never in the mesh, separated by commas; empty: none")
         .flag("exclude-namespaces").syntax(Syntax::List),
+    variable("TRAFFIC_EXCLUSION_NAMESPACES", "",
+        "Namespaces whose pods may exempt ports and addresses from capture and policy, separated by commas; set it on \
+         the control plane too")
+        .flag("traffic-exclusion-namespaces").syntax(Syntax::List),
     variable("LINKERD_ENABLED", "false", "Honour Linkerd's annotations that skip ports and subnets")
         .flag("linkerd").syntax(Syntax::BOOLEAN),
     variable("LINKERD_INJECT_ENROLS", "false",

@@ -13,9 +13,9 @@
 //! ztunnel's connections to the application from a client's address are tracked in a different conntrack zone than the
 //! client's own. And UDP to the allocated address of a ServiceEntry goes to ztunnel, which knows the host.
 
+mod excluded;
 mod host;
 mod machine;
-mod skipped;
 pub(super) mod udp;
 
 use std::collections::BTreeMap;
@@ -27,14 +27,16 @@ use capture::contract::{
     ORIGINAL_SOURCE_MARK, ORIGINAL_SOURCE_ZONE, OUTBOUND_PORT, PACKET_MARK, RAW_TABLE, ROUTE_TABLE,
     RULE_PRIORITY, UDP_TABLE,
 };
+pub use cluster::kinds::exclusions::Exclusions as Skipped;
+use cluster::kinds::exclusions::is_interface_name;
 
+pub(crate) use self::excluded::skipped_by_linkerd;
 pub(crate) use self::host::tag_plan;
 pub use self::host::{HostOptions, TAG_TABLE, host_plan, probe_set};
 pub use self::machine::{
     Exclusions, MachineOptions, Tunnels, bridges_table, machine_plan, machine_routing,
     remove_tproxy,
 };
-pub use self::skipped::Skipped;
 use crate::rules::model::{
     Action, BaseChain, Chain, ChainKind, CmpOp, Family, Hook, Match, Rule, Table, Transport,
 };
@@ -132,12 +134,6 @@ fn parse_bool(text: &str) -> Option<bool> {
         "0" | "f" | "F" | "false" | "FALSE" | "False" => Some(false),
         _ => None,
     }
-}
-
-/// The kernel's rules for interface names (IFNAMSIZ includes the trailing NUL).
-fn is_interface_name(name: &str) -> bool {
-    (1..16).contains(&name.len())
-        && !name.contains(|c: char| c.is_whitespace() || c.is_control() || "/:\"".contains(c))
 }
 
 /// The desired rules and routes of a pod's network namespace.
@@ -265,7 +261,7 @@ fn nat_table(options: &PodOptions) -> Table {
         prerouting.push(rule(matches, Action::Return));
     }
     if options.inbound == Inbound::Captured {
-        prerouting.extend(options.skipped.inbound_rules());
+        prerouting.extend(excluded::inbound_rules(&options.skipped));
         prerouting.extend(tag.map(|tag| rule([Match::Syn(tag)], Action::Accept)));
         prerouting.extend(families.clone().map(|family| {
             rule(
@@ -364,7 +360,7 @@ fn outbound_rules(captured: Families, dns: Dns, skipped: &Skipped) -> Vec<Rule> 
             Action::Accept,
         )
     }));
-    output.extend(skipped.outbound_rules());
+    output.extend(excluded::outbound_rules(skipped));
     output.extend(families.map(|family| {
         rule(
             [

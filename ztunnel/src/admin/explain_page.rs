@@ -57,7 +57,8 @@ pub(super) fn page(admin: &AdminState, request: &AdminRequest) -> AdminResponse 
     let problem = (client.local && client.in_mesh)
         .then(|| pod_problem(admin, client))
         .flatten();
-    explanation.notes = notes(&admin.mesh.read(), &explanation);
+    let further = notes(&admin.mesh.read(), &explanation);
+    explanation.notes.extend(further);
     explanation
         .notes
         .extend(problem.as_ref().map(|problem| problem.reason.clone()));

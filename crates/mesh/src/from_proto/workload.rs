@@ -68,6 +68,11 @@ fn convert(wire: wire::Workload, uid: &Arc<str>) -> Result<Workload, FieldError>
                 .map(Into::into),
             udp_tunnel: wire.udp_tunnel,
             draining: wire.draining,
+            exclusions: wire
+                .exclusions
+                .map(|wire| exclusions(*wire).map(Box::new))
+                .transpose()
+                .map_err(|error| error.within("exclusions"))?,
             udp_services: wire
                 .udp_services
                 .into_iter()
@@ -204,6 +209,20 @@ fn linkerd(wire: wire::Linkerd) -> Result<Linkerd, FieldError> {
         server_name: wire.server_name,
         sidecar: wire.sidecar,
         uri_identity: Some(wire.uri_identity).filter(|uri| !uri.is_empty()),
+    })
+}
+
+fn exclusions(wire: wire::Exclusions) -> Result<crate::workload::Exclusions, FieldError> {
+    let ranges = |field: &str, texts: &[String]| {
+        let parsed = texts.iter().map(|text| text.parse());
+        parsed.collect::<Result<Vec<_>, _>>().map_err(|_: ipnet::AddrParseError| FieldError::new(field.to_owned(), "has an invalid CIDR"))
+    };
+    Ok(crate::workload::Exclusions {
+        inbound_ports: port_ranges("inbound_ports", &wire.inbound_ports)?,
+        outbound_ports: port_ranges("outbound_ports", &wire.outbound_ports)?,
+        sources: ranges("sources", &wire.sources)?,
+        destinations: ranges("destinations", &wire.destinations)?,
+        interfaces: wire.interfaces,
     })
 }
 

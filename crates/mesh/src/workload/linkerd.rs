@@ -77,7 +77,7 @@ impl Linkerd {
     }
 }
 
-fn contains(ranges: &[(u16, u16)], port: u16) -> bool {
+pub(super) fn contains(ranges: &[(u16, u16)], port: u16) -> bool {
     ranges
         .iter()
         .any(|(first, last)| (*first..=*last).contains(&port))

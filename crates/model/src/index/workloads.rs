@@ -14,6 +14,7 @@ pub(crate) mod service_entry;
 mod size;
 pub(crate) mod slice;
 mod udp_endpoints;
+mod exclusions;
 mod udp_label;
 pub(crate) mod workload_entry;
 

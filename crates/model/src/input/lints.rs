@@ -112,7 +112,7 @@ pub(crate) fn outside_template(
             .flatten()
         {
             let is_for_pods =
-                key.starts_with("ambient.istio.io/") || POD_SETTINGS.contains(&key.as_str());
+                key.starts_with("ambient.istio.io/") || POD_SETTINGS.iter().chain(&kinds::exclusions::ANNOTATIONS).any(|known| known == key);
             if is_for_pods && template["metadata"][section].get(key).is_none() {
                 findings.push(Code::NoEffect.at(
                     format!("metadata.{section}[{key:?}]"),
@@ -185,10 +185,13 @@ fn unknown_annotations(object: &Object) -> impl Iterator<Item = Problem> {
             .any(|known| known == key);
         let reason = if !is_known && PREFIXES.iter().any(|prefix| key.starts_with(prefix)) {
             "is not a known annotation, and has no effect"
+        } else if kinds::exclusions::ANNOTATIONS.contains(&key.as_str()) {
+            // The index knows whether a pod's count.
+            (object.kind() != Kind::Pod).then_some("has no effect here: move it to the pods")?
         } else if key.starts_with("traffic.sidecar.istio.io/")
             && !object.annotations().contains_key("sidecar.istio.io/status")
         {
-            "has no effect without a sidecar: all TCP ports are captured. To admit plaintext on one, use a PeerAuthentication's portLevelMtls"
+            "has no effect without a sidecar: all TCP is captured, except what the exclude annotations name"
         } else if key == "kubernetes.io/ingress.class"
             && matches!(object.kind(), Kind::Pod | Kind::Namespace)
         {

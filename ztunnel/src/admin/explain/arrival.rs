@@ -12,7 +12,7 @@ use mesh::workload::TunnelProtocol;
 use network_policy::Protocol;
 use proxy_core::explain::ParsedCall;
 
-use super::path::NO_POLICIES_OUTSIDE;
+use super::path::{NO_POLICIES_EXCLUDED, NO_POLICIES_OUTSIDE, is_exempt};
 use super::{ExplainContext, apply_network_policies, evaluate, no_policy};
 use crate::proxy::network_policies::Inbound;
 use crate::route::{self, InboundRouteError, ProxyPorts};
@@ -64,7 +64,9 @@ pub(crate) fn arrive(
     let is_from_waypoint = identity.as_ref().is_some_and(|identity| {
         route::is_trusted_waypoint(ctx.store, workload, ctx.network, (identity, peer))
     });
+    let is_excluded = protocol == Protocol::Tcp && identity.is_none() && is_exempt(workload, peer, destination.port());
     let is_captured = !workload.native_tunnel
+        && !is_excluded
         && match protocol {
             Protocol::Udp => workload.udp_tunnel,
             _ => workload.protocol_for(destination.port()) == TunnelProtocol::Hbone,
@@ -85,6 +87,7 @@ pub(crate) fn arrive(
             no_policy("no mesh policy applies: the destination's UDP is not captured"),
             Vec::new(),
         ),
+        (false, _) if is_excluded => (no_policy(NO_POLICIES_EXCLUDED), Vec::new()),
         (false, _) => (no_policy(NO_POLICIES_OUTSIDE), Vec::new()),
     };
 

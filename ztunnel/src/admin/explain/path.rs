@@ -25,12 +25,21 @@ use crate::route::{self, Route, RouteInput};
 pub(super) const NO_POLICIES_OUTSIDE: &str =
     "no mesh policy applies: the destination is outside the mesh";
 
+pub(super) const NO_POLICIES_EXCLUDED: &str =
+    "no mesh policy applies: the destination's annotations exclude this connection from capture";
+
 /// Stands for the address of a host name, as in an unresolved route.
 const UNRESOLVED_IP: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
 /// Whether the workload's connections are captured.
 pub(super) fn is_in_mesh(workload: &Workload) -> bool {
     workload.protocol == TunnelProtocol::Hbone
+}
+
+/// Whether plaintext from `client` to a port of the workload bypasses its ztunnel.
+pub(super) fn is_exempt(workload: &Workload, client: IpAddr, port: u16) -> bool {
+    let excluded = workload.exclusions.as_ref();
+    excluded.is_some_and(|excluded| excluded.exempts_plaintext(client, port))
 }
 
 pub(super) fn trace(
@@ -65,7 +74,7 @@ pub(super) fn trace(
             .or(deciding)
             .unwrap_or_default(),
         hops,
-        notes: Vec::new(),
+        notes: tracer.exclusion_notes(),
         departure: Some(departure::report(tracer, addressed)),
     }
 }
@@ -85,12 +94,34 @@ impl PathTracer<'_> {
     fn trace(&self, addressed: Option<&Arc<Service>>, hops: &mut Vec<Hop>) -> Result<(), Refusal> {
         if self.protocol == Protocol::Udp {
             hops.push(self.udp_hop()?);
-        } else if is_in_mesh(self.source) {
+        } else if self.is_captured() {
             self.follow(self.route(), hops)?;
         } else {
             hops.push(self.uncaptured_hop(addressed)?);
         }
         Ok(())
+    }
+
+    /// Whether the connection passes the client's ztunnel.
+    fn is_captured(&self) -> bool {
+        let excluded = self.source.exclusions.as_ref();
+        is_in_mesh(self.source)
+            && !excluded.is_some_and(|excluded| excluded.exempts_outbound(self.destination))
+    }
+
+    fn exclusion_notes(&self) -> Vec<String> {
+        let excluded = self.source.exclusions.as_ref();
+        match excluded.filter(|_| self.protocol == Protocol::Tcp) {
+            Some(excluded) if excluded.exempts_outbound(self.destination) => vec![format!(
+                "the client's annotations exclude {} from capture, so the connection is plaintext and passes no waypoint",
+                self.destination
+            )],
+            Some(excluded) if !excluded.interfaces.is_empty() => vec![format!(
+                "the client's annotations exclude from capture whatever leaves through {}",
+                excluded.interfaces.join(", ")
+            )],
+            _ => Vec::new(),
+        }
     }
 
     fn source_ip(&self) -> IpAddr {
@@ -172,13 +203,12 @@ impl PathTracer<'_> {
         Hop {
             server: Some(summarize(self.ctx, workload)),
             to: HopTarget::Endpoint,
-            verdict: match workload.protocol_for(to.port()) == TunnelProtocol::Hbone {
-                true => evaluate(
-                    workload,
-                    &self.ctx.store.policies_for(workload),
-                    &connection,
-                ),
-                false => no_policy(NO_POLICIES_OUTSIDE),
+            verdict: if is_exempt(workload, connection.source_ip, to.port()) {
+                no_policy(NO_POLICIES_EXCLUDED)
+            } else if workload.protocol_for(to.port()) == TunnelProtocol::Hbone {
+                evaluate(workload, &self.ctx.store.policies_for(workload), &connection)
+            } else {
+                no_policy(NO_POLICIES_OUTSIDE)
             },
             ..external_hop(to)
         }

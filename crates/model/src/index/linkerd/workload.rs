@@ -204,7 +204,7 @@ pub(crate) fn complete_external(state: &State, external: &External, message: &mu
     }));
 }
 
-fn wire_ports(ports: &PortSet) -> Vec<wire::linkerd::PortRange> {
+pub(crate) fn wire_ports(ports: &PortSet) -> Vec<wire::linkerd::PortRange> {
     let ranges = ports.ranges().iter();
     ranges
         .map(|range| wire::linkerd::PortRange {

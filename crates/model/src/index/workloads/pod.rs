@@ -149,6 +149,7 @@ impl Component for Pods {
             if choice != WaypointChoice::Unset && pod.phase == PodPhase::Active && !is_gateway {
                 check_waypoint_label(state, &name.key(Kind::Pod), &choice, findings);
             }
+            super::exclusions::check(state, name, pod, findings);
             super::udp_label::check(|| name.key(Kind::Pod), &pod.labels, findings);
             if let Some(obstacle) = pod.udp_obstacle
                 && pod.phase == PodPhase::Active
@@ -200,6 +201,7 @@ impl Derivation for PodResource {
         message.peer_authentication = mode_source(state, &self.0.namespace, &pod.labels);
         message.udp_tunnel = pod.captures_udp;
         message.draining = pod.is_draining;
+        message.exclusions = super::exclusions::in_effect(state, &self.0, pod);
         derived.resources = vec![Resource::workload(message)];
         derived.stored = stored;
         if admission == Admission::Refused {

@@ -5,6 +5,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1 as core;
+use kinds::exclusions::Exclusions;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
 use kinds::linkerd::annotations::Annotations;
 use network_policy::{NamedPort, Protocol};
@@ -41,6 +42,8 @@ pub struct Pod {
     pub(crate) tunnel: Tunnel,
     /// Whether it accepts traffic that bypasses its waypoint, if set.
     pub bypass: Option<Bypass>,
+    /// What its annotations ask to exempt from capture, if anything.
+    pub(crate) exclusions: Option<Box<PodExclusions>>,
     /// Its declared TCP ports. Unnamed ports have an empty name.
     pub ports: Arc<[(String, u16)]>,
     /// Its named ports of other protocols.
@@ -116,6 +119,13 @@ impl Pod {
             .find(|(port_name, _)| port_name == name && !name.is_empty());
         found.map(|(_, number)| *number)
     }
+}
+
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub(crate) struct PodExclusions {
+    /// The annotations that the pod has.
+    pub annotations: Vec<&'static str>,
+    pub parsed: Exclusions,
 }
 
 /// The phase of a pod, reduced to whether it has terminated.
@@ -195,6 +205,7 @@ pub(crate) fn parse(pod: &core::Pod) -> Parsed<Pod> {
         .unwrap_or_default();
     let tunnel = tunnel(&labels, meta);
     let runs_gateway = runs_gateway(pod);
+    let ports = spec.map(declared_ports).unwrap_or_default();
     let value = Pod {
         uid: meta.uid.clone().unwrap_or_default(),
         awaits_addresses: addresses.is_empty() && problems.is_empty() && tunnel == Tunnel::Captured,
@@ -213,7 +224,8 @@ pub(crate) fn parse(pod: &core::Pod) -> Parsed<Pod> {
         },
         tunnel,
         bypass: Bypass::parse(meta),
-        ports: spec.map(declared_ports).unwrap_or_default().into(),
+        exclusions: exclusions(meta, &ports, &mut problems),
+        ports: ports.into(),
         other_ports: spec.map(other_ports).unwrap_or_default(),
         is_draining: ready && meta.deletion_timestamp.is_some(),
         captures_udp: tunnel != Tunnel::None
@@ -233,6 +245,30 @@ pub(crate) fn parse(pod: &core::Pod) -> Parsed<Pod> {
         linkerd: None,
     };
     Parsed { value, problems }
+}
+
+fn exclusions(
+    meta: &ObjectMeta,
+    ports: &[(String, u16)],
+    problems: &mut Vec<Problem>,
+) -> Option<Box<PodExclusions>> {
+    // Istio's sidecar applies them itself.
+    let all = meta.annotations.as_ref().filter(|all| !all.contains_key("sidecar.istio.io/status"))?;
+    let is_set = |key: &&str| all.get(*key).is_some_and(|list| !list.trim().is_empty());
+    let annotations = Vec::from_iter(kinds::exclusions::ANNOTATIONS.into_iter().filter(is_set));
+    if annotations.is_empty() {
+        return None;
+    }
+
+    let named = |name: &str| ports.iter().find_map(|(own, port)| (own == name).then_some(*port));
+    let (parsed, invalid) = Exclusions::parse(all, &named);
+    problems.extend(invalid.iter().map(|invalid| {
+        Problem::new(
+            format!("metadata.annotations[{:?}]", invalid.annotation),
+            format!("{:?} {}; its traffic stays captured", invalid.entry, invalid.reason),
+        )
+    }));
+    Some(Box::new(PodExclusions { annotations, parsed }))
 }
 
 fn member_name(spec: &core::PodSpec) -> Option<Box<MemberName>> {

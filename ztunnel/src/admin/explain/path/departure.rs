@@ -8,7 +8,7 @@ use mesh::{Service, Workload};
 use network_policy::Protocol;
 use proxy_core::explain::{ENDPOINT_SAMPLES, are_replicas, other_cluster};
 
-use super::{PathTracer, is_in_mesh};
+use super::PathTracer;
 use crate::route::Route;
 
 pub(super) fn report(tracer: PathTracer<'_>, addressed: Option<&Arc<Service>>) -> Report {
@@ -53,7 +53,7 @@ fn depart(
         .address()
         .and_then(|address| ctx.store.workload_by_ip(ctx.network, address.ip()))
         .cloned();
-    if is_in_mesh(tracer.source) && tracer.protocol == Protocol::Tcp {
+    if tracer.is_captured() && tracer.protocol == Protocol::Tcp {
         let route = match tracer.route() {
             Route::Unresolved(unresolved) => unresolved.route().clone(),
             route => match tracer.check_egress(&route) {
@@ -76,5 +76,7 @@ fn depart(
     call.cluster = server
         .as_ref()
         .and_then(|server| other_cluster(server, ctx.cluster));
-    (Decision::allowing("").followed_by(call), server)
+    let mut decision = Decision::allowing("").followed_by(call);
+    decision.notes.extend(tracer.exclusion_notes());
+    (decision, server)
 }
