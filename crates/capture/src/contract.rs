@@ -95,6 +95,23 @@ pub const PROBE_SET_V4: &str = "istio-inpod-probes-v4";
 /// The node's set of captured pods' IPv6 addresses, inside [`NAT_TABLE`].
 pub const PROBE_SET_V6: &str = "istio-inpod-probes-v6";
 
+// Holding SYNs is Culvert's own.
+
+/// The table that queues SYNs, in pods that opt in.
+pub const HOLD_TABLE: &str = "culvert-hold-syn";
+/// The netfilter queue in which ztunnel holds them.
+pub const SYN_QUEUE: u16 = 15001;
+/// Set on a held SYN that the rules must answer with a reset.
+pub const SYN_REFUSED_MARK: Mark = Mark {
+    value: 0x53d,
+    mask: 0xfff,
+};
+/// Set on one that they must answer with "host unreachable".
+pub const SYN_UNREACHABLE_MARK: Mark = Mark {
+    value: 0x53e,
+    mask: 0xfff,
+};
+
 // UDP capture is Culvert's own.
 
 /// The table that captures UDP, in pods that opt in.

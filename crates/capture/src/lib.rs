@@ -5,8 +5,10 @@
 //! - [`netns`]: open, enter and identify a network namespace
 //! - [`socket`]: original destination, marks, listeners, original-source client sockets
 //! - [`conntrack`]: the original destination of a redirected UDP datagram
+//! - [`listener_lookup`]: whether an address has a listener
 //! - [`udp`]: receive captured datagrams, and send datagrams between any two addresses
 //! - [`seqpacket`]: packets over a unix socket, with file descriptors
+//! - [`readiness`]: wait for any socket with tokio
 //! - [`tcp_md5`]: signatures for a TCP connection
 //! - [`tun`]: TUN devices for the links of the test lab
 //! - [`xtables`]: read and replace a table of legacy iptables
@@ -17,8 +19,10 @@
 
 pub mod conntrack;
 pub mod contract;
+pub mod listener_lookup;
 pub mod memory;
 pub mod netns;
+pub mod readiness;
 pub mod seqpacket;
 pub mod socket;
 pub mod socket_table;

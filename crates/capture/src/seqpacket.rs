@@ -19,6 +19,8 @@ use nix::sys::socket::{
 use tokio::io::Interest;
 use tokio::io::unix::AsyncFd;
 
+use crate::readiness::register;
+
 /// The kernel's limit of descriptors per packet (SCM_MAX_FD). A buffer of this size is never truncated; truncation
 /// would leak descriptors.
 const MAX_FDS: usize = 253;
@@ -223,15 +225,6 @@ fn take_ownership(fd: RawFd) -> OwnedFd {
     // SAFETY: every caller passes, exactly once, a descriptor that the kernel has just created for this process in
     // accept4 or recvmsg, and that has no other owner.
     unsafe { OwnedFd::from_raw_fd(fd) }
-}
-
-#[expect(
-    unsafe_code,
-    reason = "tokio requires the caller to guarantee that the descriptor stays valid"
-)]
-fn register(fd: OwnedFd) -> io::Result<AsyncFd<OwnedFd>> {
-    // SAFETY: an OwnedFd is open, names the same description for its whole life, and the AsyncFd takes it over.
-    Ok(unsafe { AsyncFd::register(fd) }?)
 }
 
 fn new_socket() -> io::Result<OwnedFd> {

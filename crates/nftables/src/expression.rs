@@ -10,7 +10,7 @@ use std::net::IpAddr;
 
 use self::wire::{Attribute, bytes, data, expression, nested, number, text};
 pub(crate) use self::wire::{Expression, matches_dump};
-use crate::model::{Action, CmpOp, Family, Match, Rule, Transport};
+use crate::model::{Action, CmpOp, Family, Match, Rejection, Rule, Transport};
 
 const REGISTER: u32 = 1;
 const SECOND_REGISTER: u32 = 2;
@@ -62,6 +62,10 @@ const NFT_JUMP: u32 = -3i32 as u32;
 const NFT_RETURN: u32 = -5i32 as u32;
 const NFT_NAT_SNAT: u32 = 0;
 const NFT_NAT_DNAT: u32 = 1;
+const NFT_QUEUE_BYPASS: u16 = 1;
+const NFT_REJECT_TCP_RST: u32 = 1;
+const NFT_REJECT_ICMPX_UNREACH: u32 = 2;
+const NFT_REJECT_ICMPX_HOST_UNREACH: u8 = 2;
 const NFT_CMP_LTE: u32 = 3;
 const NFT_CMP_GTE: u32 = 5;
 
@@ -317,6 +321,23 @@ fn lower_action(action: &Action, exprs: &mut Vec<Expression>) {
             ));
             exprs.extend(set_tcp(TCP_URGENT, &tag.urgent.to_be_bytes()));
         }
+        // number, flags
+        Action::Queue(queue) => exprs.push(expression(
+            "queue",
+            [bytes(1, queue.to_be_bytes().into()), bytes(3, NFT_QUEUE_BYPASS.to_be_bytes().into())],
+        )),
+        Action::CompatQueue(queue) => {
+            // `struct xt_NFQ_info_v3`: the number, how many queues, flags, padding
+            let info = [*queue, 1, NFT_QUEUE_BYPASS, 0].map(u16::to_ne_bytes).concat();
+            // name, revision, data
+            exprs.push(expression("target", [text(1, "NFQUEUE"), number(2, 3), bytes(3, info)]));
+        }
+        // type, ICMP code
+        Action::Reject(Rejection::TcpReset) => exprs.push(expression("reject", [number(1, NFT_REJECT_TCP_RST)])),
+        Action::Reject(Rejection::HostUnreachable) => exprs.push(expression(
+            "reject",
+            [number(1, NFT_REJECT_ICMPX_UNREACH), bytes(2, vec![NFT_REJECT_ICMPX_HOST_UNREACH])],
+        )),
         Action::Masquerade => exprs.push(expression("masq", [])),
         Action::Snat(address) => exprs.extend([
             immediate(octets(*address)),

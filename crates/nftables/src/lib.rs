@@ -15,9 +15,11 @@ pub mod forward;
 #[doc(hidden)]
 pub mod fuzzing;
 pub mod generated;
+mod headers;
 pub mod legacy;
 pub mod model;
 pub mod packet_log;
+pub mod packet_queue;
 mod ruleset;
 mod transaction;
 

@@ -218,6 +218,18 @@ pub enum Action {
     Masquerade,
     /// Writes the tag into a SYN.
     Tag(Tag),
+    /// Passes the packet to a [`PacketQueue`](crate::packet_queue::PacketQueue), or accepts it if none is open.
+    Queue(u16),
+    /// The same with the target of iptables, for a kernel without `nft_queue`.
+    CompatQueue(u16),
+    Reject(Rejection),
+}
+
+/// What the sender of a rejected packet is told.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Rejection {
+    TcpReset,
+    HostUnreachable,
 }
 
 impl Chain {
@@ -464,6 +476,9 @@ impl fmt::Display for Action {
             Self::Dnat(to) => write!(f, "dnat {} to {to}", ip(Family::of(to.ip()))),
             Self::RestoreMark => f.write_str("meta mark set ct mark"),
             Self::Masquerade => f.write_str("masquerade"),
+            Self::Queue(number) | Self::CompatQueue(number) => write!(f, "queue flags bypass to {number}"),
+            Self::Reject(Rejection::TcpReset) => f.write_str("reject with tcp reset"),
+            Self::Reject(Rejection::HostUnreachable) => f.write_str("reject with icmpx host-unreachable"),
             Self::Zone(zone) => write!(f, "ct zone set {zone}"),
             Self::OriginalZone(zone) => write!(f, "ct original zone set {zone}"),
             Self::Tag(tag) => write!(f, "tcp ackseq set {tag:?} tcp urgptr set {tag:?}"),

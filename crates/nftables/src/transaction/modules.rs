@@ -10,7 +10,7 @@ use crate::expression::Expression;
 use crate::model::{BaseChain, ChainKind};
 
 /// The expressions that a kernel can be built without, each with its module.
-const OPTIONAL_EXPRESSIONS: [(&str, &str); 9] = [
+const OPTIONAL_EXPRESSIONS: [(&str, &str); 12] = [
     ("counter", "nft_counter"),
     ("ct", "nft_ct"),
     ("fib", "nft_fib_inet"),
@@ -18,7 +18,10 @@ const OPTIONAL_EXPRESSIONS: [(&str, &str); 9] = [
     ("log", "nft_log"),
     ("masq", "nft_masq"),
     ("nat", "nft_nat"),
+    ("queue", "nft_queue"),
     ("redir", "nft_redir"),
+    ("reject", "nft_reject_inet"),
+    ("target", "xt_NFQUEUE"),
     ("tproxy", "nft_tproxy"),
 ];
 
