@@ -55,6 +55,9 @@ networkPolicy:
   # `enforce` has been rolled out.
   passTunnels: false
 capture:
+  # Whether connect() succeeds only if the server accepts. The label culvert.io/hold-syn of a namespace or a pod overrides it
+  # (docs/application-behaviour.md).
+  holdSyn: false
   # The namespaces whose pods may exempt ports and addresses from capture, and so from policy, with Istio's
   # traffic.sidecar.istio.io/exclude* annotations (docs/application-behaviour.md).
   trafficExclusionNamespaces: []

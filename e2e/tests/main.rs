@@ -30,6 +30,7 @@ mod resilience;
 mod same_node;
 mod services;
 mod traffic;
+mod transparency;
 mod trust;
 mod tunnels;
 mod udp;

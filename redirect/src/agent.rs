@@ -377,6 +377,8 @@ impl Agent {
                     service_account: desired.pod.service_account.clone(),
                     netns,
                     intent: desired.intent,
+                    holds_syns: self.parts.state.syns_of(desired.pod)
+                        == crate::rules::plan::Syns::Held,
                 };
                 (uid.to_owned(), pod)
             });

@@ -83,6 +83,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
             enrolment: config.enrolment,
             families: config.host.families,
             dns: config.dns,
+            syns: config.syns,
             exclusion_namespaces: config.exclusion_namespaces,
             probe_sources: host.options.probe_sources,
             probe_key: host.options.probe_key.clone(),

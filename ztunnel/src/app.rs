@@ -246,7 +246,9 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     };
     task::spawn("policy enforcement", {
         let proxies = Arc::clone(&proxies);
-        async move { tokio::join!(proxies.watch_policies(), proxies.watch_waypoints()); }
+        async move {
+            tokio::join!(proxies.watch_policies(), proxies.watch_waypoints());
+        }
     });
     task::spawn("metric expiry", expire_series(metrics, recorder));
 

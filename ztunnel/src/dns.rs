@@ -138,7 +138,8 @@ impl Resolver {
         let service =
             store.service("kube-system", &format!("kube-dns.kube-system.svc.{domain}"))?;
         let servers =
-            balance::eligible_endpoints(&store, service, workload, 53, PortRule::Defined, &[]).ok()?;
+            balance::eligible_endpoints(&store, service, workload, 53, PortRule::Defined, &[])
+                .ok()?;
         let (server, port) = servers.choose(&mut rand::rng())?;
         Some(SocketAddr::new(*server.addresses.first()?, *port))
     }

@@ -12,6 +12,7 @@ mod proxies;
 #[cfg(test)]
 mod reuse_tests;
 mod state;
+mod syn_queue;
 pub(crate) mod zds;
 
 pub(crate) use self::proxies::Proxies;

@@ -400,7 +400,8 @@ fn pick_upstream(
 /// entry does not describe must still lead there: UDP, and TCP to other ports.
 pub(crate) fn own_host<'s>(store: &'s Store, service: &Service) -> Option<&'s Arc<Workload>> {
     let mut endpoints = store.endpoints(service).iter();
-    endpoints.find(|endpoint| endpoint.hostname == service.hostname && endpoint.addresses.is_empty())
+    endpoints
+        .find(|endpoint| endpoint.hostname == service.hostname && endpoint.addresses.is_empty())
 }
 
 fn to_workload(

@@ -5,6 +5,7 @@
 
 mod command;
 mod control_plane;
+mod held_syns;
 mod install;
 mod linkerd;
 mod nodes;

@@ -126,6 +126,17 @@ pub struct Pod {
     /// `None` while the pod is pending.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub connections: Option<Connections>,
+    /// Set if the node agent has asked for its SYNs to be held.
+    #[serde(rename = "holdSyn", skip_serializing_if = "Option::is_none")]
+    pub hold_syn: Option<HoldSyn>,
+}
+
+#[derive(Debug, Default, Serialize, Deserialize)]
+#[serde(default)]
+pub struct HoldSyn {
+    /// Why they are not.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub error: Option<String>,
 }
 
 /// Whether a pod is served.

@@ -70,7 +70,8 @@ mod tests {
     fn a_listener_is_found_only_at_the_addresses_that_it_serves() {
         let netns = Netns::create().unwrap();
         netns.loopback_up().unwrap();
-        let bind = || ["127.0.0.2:80", "0.0.0.0:81", "[::]:82"].map(|at| TcpListener::bind(at).unwrap());
+        let bind =
+            || ["127.0.0.2:80", "0.0.0.0:81", "[::]:82"].map(|at| TcpListener::bind(at).unwrap());
         let _listeners = netns.enter(bind).unwrap();
         let lookup = netns.enter(ListenerLookup::open).unwrap().unwrap();
 
@@ -83,7 +84,11 @@ mod tests {
             ("[::1]:82", true),
             ("127.0.0.1:83", false),
         ] {
-            assert_eq!(lookup.finds(address.parse().unwrap(), 1).unwrap(), expected, "{address}");
+            assert_eq!(
+                lookup.finds(address.parse().unwrap(), 1).unwrap(),
+                expected,
+                "{address}"
+            );
         }
     }
 }

@@ -16,9 +16,7 @@ use tokio::time::timeout;
 use crate::error::TunnelError;
 use crate::meter::{Direction, Meter};
 use crate::poll_budget::{POLL_BUDGET_BYTES, yield_task};
-use crate::relay::{
-    RelayBuffer, RelayEnd, RelayFault, RelayOutcome, RelayProgress, Side, outcome,
-};
+use crate::relay::{RelayBuffer, RelayEnd, RelayFault, RelayOutcome, RelayProgress, Side, outcome};
 use crate::stop::StopToken;
 use crate::stream::Stream;
 

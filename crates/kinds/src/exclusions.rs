@@ -16,7 +16,13 @@ const INBOUND_RANGES: &str = "culvert.io/exclude-inbound-ip-ranges";
 const OUTBOUND_RANGES: &str = "traffic.sidecar.istio.io/excludeOutboundIPRanges";
 const INTERFACES: &str = "traffic.sidecar.istio.io/excludeInterfaces";
 
-pub const ANNOTATIONS: [&str; 5] = [INBOUND_PORTS, OUTBOUND_PORTS, INBOUND_RANGES, OUTBOUND_RANGES, INTERFACES];
+pub const ANNOTATIONS: [&str; 5] = [
+    INBOUND_PORTS,
+    OUTBOUND_PORTS,
+    INBOUND_RANGES,
+    OUTBOUND_RANGES,
+    INTERFACES,
+];
 
 /// The connections of a pod that bypass ztunnel.
 #[derive(Debug, Clone, Default, PartialEq, Eq)]
@@ -44,7 +50,10 @@ impl Exclusions {
         annotations: &'a BTreeMap<String, String>,
         named: &dyn Fn(&str) -> Option<u16>,
     ) -> (Self, Vec<InvalidEntry<'a>>) {
-        let mut reader = ListReader { annotations, invalid: Vec::new() };
+        let mut reader = ListReader {
+            annotations,
+            invalid: Vec::new(),
+        };
         let exclusions = Self {
             inbound_ports: reader.ports(INBOUND_PORTS, named),
             // The pod's port names say nothing about a server's ports.
@@ -60,7 +69,8 @@ impl Exclusions {
 
     /// Adds the connections of `other`.
     pub fn extend(&mut self, other: Self) {
-        let union = |a: &PortSet, b: &PortSet| a.ranges().iter().chain(b.ranges()).cloned().collect();
+        let union =
+            |a: &PortSet, b: &PortSet| a.ranges().iter().chain(b.ranges()).cloned().collect();
         self.inbound_ports = union(&self.inbound_ports, &other.inbound_ports);
         self.outbound_ports = union(&self.outbound_ports, &other.outbound_ports);
         self.sources.extend(other.sources);
@@ -75,33 +85,51 @@ struct ListReader<'a> {
 }
 
 impl ListReader<'_> {
-    fn list<T>(&mut self, annotation: &'static str, reason: &'static str, parse: impl Fn(&str) -> Option<T>) -> Vec<T> {
+    fn list<T>(
+        &mut self,
+        annotation: &'static str,
+        reason: &'static str,
+        parse: impl Fn(&str) -> Option<T>,
+    ) -> Vec<T> {
         let text = self.annotations.get(annotation).map_or("", String::as_str);
         let mut values = Vec::new();
         for entry in entries(text) {
             match parse(entry) {
                 Some(value) => values.push(value),
-                None => self.invalid.push(InvalidEntry { annotation, entry, reason }),
+                None => self.invalid.push(InvalidEntry {
+                    annotation,
+                    entry,
+                    reason,
+                }),
             }
         }
 
         let mut excess = text.split(',').skip(MAX_ENTRIES).map(str::trim);
         if let Some(entry) = excess.find(|entry| !entry.is_empty()) {
             let reason = "is beyond the limit of 256 entries, like all later ones";
-            self.invalid.push(InvalidEntry { annotation, entry, reason });
+            self.invalid.push(InvalidEntry {
+                annotation,
+                entry,
+                reason,
+            });
         }
         values
     }
 
     fn ports(&mut self, annotation: &'static str, named: &dyn Fn(&str) -> Option<u16>) -> PortSet {
         let parse = |entry: &str| PortSet::parse(entry, named).0.ranges().first().cloned();
-        self.list(annotation, "is not a port or a range of ports", parse).into_iter().collect()
+        self.list(annotation, "is not a port or a range of ports", parse)
+            .into_iter()
+            .collect()
     }
 }
 
 fn parse_range(text: &str) -> Option<IpNet> {
     let address = || text.parse::<IpAddr>().ok().map(IpNet::from);
-    text.parse::<IpNet>().ok().or_else(address).map(|range| range.trunc())
+    text.parse::<IpNet>()
+        .ok()
+        .or_else(address)
+        .map(|range| range.trunc())
 }
 
 /// The kernel's rules for interface names (IFNAMSIZ includes the trailing NUL).
@@ -115,7 +143,10 @@ mod tests {
     use super::*;
 
     fn annotated(pairs: &[(&str, &str)]) -> BTreeMap<String, String> {
-        pairs.iter().map(|&(key, value)| (key.to_owned(), value.to_owned())).collect()
+        pairs
+            .iter()
+            .map(|&(key, value)| (key.to_owned(), value.to_owned()))
+            .collect()
     }
 
     #[test]
@@ -127,7 +158,8 @@ mod tests {
             (OUTBOUND_RANGES, "10.1.2.3/8, db.example.com"),
             (INTERFACES, "net1,a/b"),
         ]);
-        let (parsed, invalid) = Exclusions::parse(&annotations, &|name| (name == "metrics").then_some(9090));
+        let (parsed, invalid) =
+            Exclusions::parse(&annotations, &|name| (name == "metrics").then_some(9090));
 
         let expected = Exclusions {
             inbound_ports: [80..=81, 9090..=9090].into_iter().collect(),

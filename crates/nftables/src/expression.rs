@@ -324,19 +324,32 @@ fn lower_action(action: &Action, exprs: &mut Vec<Expression>) {
         // number, flags
         Action::Queue(queue) => exprs.push(expression(
             "queue",
-            [bytes(1, queue.to_be_bytes().into()), bytes(3, NFT_QUEUE_BYPASS.to_be_bytes().into())],
+            [
+                bytes(1, queue.to_be_bytes().into()),
+                bytes(3, NFT_QUEUE_BYPASS.to_be_bytes().into()),
+            ],
         )),
         Action::CompatQueue(queue) => {
             // `struct xt_NFQ_info_v3`: the number, how many queues, flags, padding
-            let info = [*queue, 1, NFT_QUEUE_BYPASS, 0].map(u16::to_ne_bytes).concat();
+            let info = [*queue, 1, NFT_QUEUE_BYPASS, 0]
+                .map(u16::to_ne_bytes)
+                .concat();
             // name, revision, data
-            exprs.push(expression("target", [text(1, "NFQUEUE"), number(2, 3), bytes(3, info)]));
+            exprs.push(expression(
+                "target",
+                [text(1, "NFQUEUE"), number(2, 3), bytes(3, info)],
+            ));
         }
         // type, ICMP code
-        Action::Reject(Rejection::TcpReset) => exprs.push(expression("reject", [number(1, NFT_REJECT_TCP_RST)])),
+        Action::Reject(Rejection::TcpReset) => {
+            exprs.push(expression("reject", [number(1, NFT_REJECT_TCP_RST)]))
+        }
         Action::Reject(Rejection::HostUnreachable) => exprs.push(expression(
             "reject",
-            [number(1, NFT_REJECT_ICMPX_UNREACH), bytes(2, vec![NFT_REJECT_ICMPX_HOST_UNREACH])],
+            [
+                number(1, NFT_REJECT_ICMPX_UNREACH),
+                bytes(2, vec![NFT_REJECT_ICMPX_HOST_UNREACH]),
+            ],
         )),
         Action::Masquerade => exprs.push(expression("masq", [])),
         Action::Snat(address) => exprs.extend([

@@ -24,13 +24,19 @@ pub(crate) struct PacketHeaders {
 impl PacketHeaders {
     pub(crate) fn parse(packet: &[u8]) -> Option<Self> {
         let (protocol, addresses, transport) = match packet.first()? {
-            first if first >> 4 == 4 => (packet.get(9)?, packet.get(12..20)?, usize::from(first & 0xf) * 4),
+            first if first >> 4 == 4 => (
+                packet.get(9)?,
+                packet.get(12..20)?,
+                usize::from(first & 0xf) * 4,
+            ),
             _ => (packet.get(6)?, packet.get(8..40)?, 40),
         };
 
         let (source, destination) = addresses.split_at(addresses.len() / 2);
         let port = |offset| {
-            let bytes = packet.get(transport + offset..).and_then(<[u8]>::first_chunk);
+            let bytes = packet
+                .get(transport + offset..)
+                .and_then(<[u8]>::first_chunk);
             bytes.copied().map_or(0, u16::from_be_bytes)
         };
         Some(Self {
@@ -62,8 +68,10 @@ pub(crate) fn outcome(message: &[u8]) -> Option<std::io::Result<()>> {
     if message.get(4..6)? != (libc::NLMSG_ERROR as u16).to_ne_bytes() {
         return None;
     }
-    Some(match i32::from_ne_bytes(*message.get(NETLINK_HEADER..)?.first_chunk()?) {
-        errno @ ..0 => Err(std::io::Error::from_raw_os_error(errno.saturating_neg())),
-        _ => Ok(()),
-    })
+    Some(
+        match i32::from_ne_bytes(*message.get(NETLINK_HEADER..)?.first_chunk()?) {
+            errno @ ..0 => Err(std::io::Error::from_raw_os_error(errno.saturating_neg())),
+            _ => Ok(()),
+        },
+    )
 }

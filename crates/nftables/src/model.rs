@@ -476,9 +476,13 @@ impl fmt::Display for Action {
             Self::Dnat(to) => write!(f, "dnat {} to {to}", ip(Family::of(to.ip()))),
             Self::RestoreMark => f.write_str("meta mark set ct mark"),
             Self::Masquerade => f.write_str("masquerade"),
-            Self::Queue(number) | Self::CompatQueue(number) => write!(f, "queue flags bypass to {number}"),
+            Self::Queue(number) | Self::CompatQueue(number) => {
+                write!(f, "queue flags bypass to {number}")
+            }
             Self::Reject(Rejection::TcpReset) => f.write_str("reject with tcp reset"),
-            Self::Reject(Rejection::HostUnreachable) => f.write_str("reject with icmpx host-unreachable"),
+            Self::Reject(Rejection::HostUnreachable) => {
+                f.write_str("reject with icmpx host-unreachable")
+            }
             Self::Zone(zone) => write!(f, "ct zone set {zone}"),
             Self::OriginalZone(zone) => write!(f, "ct original zone set {zone}"),
             Self::Tag(tag) => write!(f, "tcp ackseq set {tag:?} tcp urgptr set {tag:?}"),

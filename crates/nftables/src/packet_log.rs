@@ -67,7 +67,10 @@ fn configuration(group: u16) -> Vec<u8> {
     // With a queue threshold of 1, each message has one packet.
     let attributes = [
         (libc::NFULA_CFG_CMD, &[libc::NFULNL_CFG_CMD_BIND as u8][..]),
-        (libc::NFULA_CFG_MODE, &[0, 0, 0, COPIED_BYTES, libc::NFULNL_COPY_PACKET as u8, 0]),
+        (
+            libc::NFULA_CFG_MODE,
+            &[0, 0, 0, COPIED_BYTES, libc::NFULNL_COPY_PACKET as u8, 0],
+        ),
         (libc::NFULA_CFG_QTHRESH, &1_u32.to_be_bytes()),
     ];
     let kind = libc::NFNL_SUBSYS_ULOG << 8 | libc::NFULNL_MSG_CONFIG;

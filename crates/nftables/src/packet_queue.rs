@@ -10,7 +10,8 @@ use std::sync::OnceLock;
 
 use nix::errno::Errno;
 use nix::sys::socket::{
-    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, setsockopt, socket, sockopt,
+    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, setsockopt, socket,
+    sockopt,
 };
 
 use crate::conntrack::attribute;
@@ -66,7 +67,11 @@ pub enum Verdict {
 pub fn queue_action(number: u16) -> Result<Action, NftError> {
     static MISSING: OnceLock<Vec<&'static str>> = OnceLock::new();
     let missing = MISSING.get_or_init(|| {
-        let actions = [Action::Queue(0), Action::CompatQueue(0), Action::Reject(Rejection::TcpReset)];
+        let actions = [
+            Action::Queue(0),
+            Action::CompatQueue(0),
+            Action::Reject(Rejection::TcpReset),
+        ];
         missing_modules(&actions.map(|action| Rule::new([], action)))
     });
 
@@ -87,7 +92,12 @@ impl PacketQueue {
     pub fn open(number: u16) -> Result<Self, QueueError> {
         queue_action(number)?;
         let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-        let socket = socket(AddressFamily::Netlink, SockType::Raw, flags, SockProtocol::NetlinkNetFilter);
+        let socket = socket(
+            AddressFamily::Netlink,
+            SockType::Raw,
+            flags,
+            SockProtocol::NetlinkNetFilter,
+        );
         let socket = socket.map_err(io::Error::from)?;
         // Only the initial user namespace may exceed `rmem_max`.
         setsockopt(&socket, sockopt::RcvBufForce, &BUFFER_BYTES)
@@ -99,8 +109,14 @@ impl PacketQueue {
         queue.send(
             libc::NFQNL_MSG_CONFIG,
             &[
-                (libc::NFQA_CFG_CMD, &[libc::NFQNL_CFG_CMD_BIND as u8, 0, 0, 0]),
-                (libc::NFQA_CFG_PARAMS, &[0, 0, 0, COPIED_BYTES, libc::NFQNL_COPY_PACKET as u8]),
+                (
+                    libc::NFQA_CFG_CMD,
+                    &[libc::NFQNL_CFG_CMD_BIND as u8, 0, 0, 0],
+                ),
+                (
+                    libc::NFQA_CFG_PARAMS,
+                    &[0, 0, 0, COPIED_BYTES, libc::NFQNL_COPY_PACKET as u8],
+                ),
                 (libc::NFQA_CFG_QUEUE_MAXLEN, &MAX_PACKETS.to_be_bytes()),
                 (libc::NFQA_CFG_MASK, &fail_open),
                 (libc::NFQA_CFG_FLAGS, &fail_open),
@@ -131,11 +147,18 @@ impl PacketQueue {
                 Err(errno) => return Err(errno.into()),
             };
             // An error is about a verdict for a packet that the kernel has dropped, as it does when a base chain is deleted.
-            let Some(attributes) = message.get(HEADERS..).filter(|_| outcome(message).is_none()) else {
+            let Some(attributes) = message
+                .get(HEADERS..)
+                .filter(|_| outcome(message).is_none())
+            else {
                 continue;
             };
 
-            let word = |kind: i32| attribute(attributes, kind as u16)?.first_chunk::<4>().copied();
+            let word = |kind: i32| {
+                attribute(attributes, kind as u16)?
+                    .first_chunk::<4>()
+                    .copied()
+            };
             let Some(id) = word(libc::NFQA_PACKET_HDR).map(PacketId) else {
                 continue;
             };
@@ -168,7 +191,12 @@ impl PacketQueue {
     }
 
     fn send(&self, kind: i32, attributes: &[(i32, &[u8])]) -> io::Result<()> {
-        let message = request(libc::NFNL_SUBSYS_QUEUE << 8 | kind, 0, self.number, attributes);
+        let message = request(
+            libc::NFNL_SUBSYS_QUEUE << 8 | kind,
+            0,
+            self.number,
+            attributes,
+        );
         send(self.socket.as_raw_fd(), &message, MsgFlags::empty())?;
         Ok(())
     }

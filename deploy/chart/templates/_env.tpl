@@ -82,6 +82,9 @@ whose entries replace those of the same name. They come last, so that they can r
 {{- with (.Values.capture).trafficExclusionNamespaces }}
 - {name: TRAFFIC_EXCLUSION_NAMESPACES, value: {{ join "," . | quote }}}
 {{- end }}
+{{- if (.Values.capture).holdSyn }}
+- {name: HOLD_SYN, value: "true"}
+{{- end }}
 {{- if (.Values.udp).enabled }}
 # For the preflight.
 - {name: ENABLE_UDP, value: "true"}

@@ -391,6 +391,7 @@ fn zds_messages() {
     };
     check(
         request(Payload::Add(zds::AddWorkload {
+            hold_syn: false,
             uid: text("u"),
             workload_info: Some(zds::WorkloadInfo {
                 name: text("n"),
@@ -799,6 +800,7 @@ fn waypoint_settings_and_policies() {
     let rule = |clauses| waypoint::PolicyRule { index: 7, clauses };
     check(
         waypoint::Waypoint {
+            names_client_outside: false,
             plugins: Vec::new(),
             namespace: text("n"),
             name: text("w"),

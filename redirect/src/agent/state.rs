@@ -35,7 +35,8 @@ use crate::enroll::{
 };
 use crate::rules::nftables::SetMembers;
 use crate::rules::plan::{
-    CaptureScope, Dns, Families, PodOptions, PodPlan, Skipped, Udp, pod_plan, reduced_plan, skipped_by_linkerd,
+    CaptureScope, Dns, Families, PodOptions, PodPlan, Skipped, Syns, Udp, pod_plan, reduced_plan,
+    skipped_by_linkerd,
 };
 use crate::rules::probes::{ProbeKey, ProbeOptions, ProbeSources};
 use crate::zds::server::PodAcks;
@@ -46,12 +47,17 @@ use release::{PodRelease, ReleaseStage};
 pub(crate) use step::{DesiredState, RuleOrigin, Step};
 pub(crate) use udp::{UDP_ANNOTATION, UDP_LABEL, UdpAnnotation};
 
+/// On a pod or its namespace: `enabled` or `disabled`.
+const HOLD_SYN_LABEL: &str = "culvert.io/hold-syn";
+
 /// Node-wide options.
 #[derive(Debug, Clone)]
 pub(crate) struct NodeOptions {
     pub enrolment: EnrolmentSettings,
     pub families: Families,
     pub dns: Dns,
+    /// Unless a label of the pod or its namespace says otherwise.
+    pub syns: Syns,
     /// The namespaces in which Istio's exclusion annotations count.
     pub exclusion_namespaces: Vec<String>,
     pub probe_sources: ProbeSources,
@@ -414,6 +420,7 @@ impl AgentState {
 
         PodOptions {
             skipped,
+            syns: self.syns_of(pod),
             udp: udp::requested(pod, &self.namespace_of(pod).0),
             probes: ProbeOptions {
                 sources: node.probe_sources,
@@ -421,6 +428,16 @@ impl AgentState {
             },
             ..PodOptions::for_pod(&pod.annotations, node.families, node.dns)
         }
+    }
+
+    pub(crate) fn syns_of(&self, pod: &Pod) -> Syns {
+        let chosen = |labels: &Labels| match labels.get(HOLD_SYN_LABEL)?.as_str() {
+            "enabled" => Some(Syns::Held),
+            "disabled" => Some(Syns::Passed),
+            _ => None,
+        };
+        let labelled = chosen(&pod.labels).or_else(|| chosen(&self.namespace_of(pod).0));
+        labelled.unwrap_or(self.options.syns)
     }
 
     /// The desired options, without the capture for which ztunnel has no listener in the pod.

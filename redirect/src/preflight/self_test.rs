@@ -19,7 +19,9 @@ use netlink_packet_route::address::{AddressAttribute, AddressFlags};
 use rtnetlink::{Handle, LinkUnspec, LinkVeth, RouteMessageBuilder};
 
 use crate::rules::model::Family;
-use crate::rules::plan::{Dns, Families, HostOptions, Inbound, PodOptions, Skipped, Udp, pod_plan};
+use crate::rules::plan::{
+    Dns, Families, HostOptions, Inbound, PodOptions, Skipped, Syns, Udp, pod_plan,
+};
 use crate::rules::probes::{ProbeKey, ProbeMode, ProbeOptions};
 use crate::rules::program;
 
@@ -70,6 +72,7 @@ pub(crate) fn run(family: Family) -> Result<(), SelfTestError> {
         outbound_interfaces: Vec::new(),
         probes: ProbeOptions::default(),
         skipped: Skipped::default(),
+        syns: Syns::Passed,
     };
     program::apply(&pod, &pod_plan(&options))
         .map_err(|error| fail_at(SelfTestStep::Rules)(error.to_string()))?;

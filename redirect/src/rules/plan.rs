@@ -14,6 +14,7 @@
 //! client's own. And UDP to the allocated address of a ServiceEntry goes to ztunnel, which knows the host.
 
 mod excluded;
+mod hold;
 mod host;
 mod machine;
 pub(super) mod udp;
@@ -23,9 +24,10 @@ use std::fmt;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr};
 
 use capture::contract::{
-    ALLOCATED_RANGES, CONNECTION_MARK, DNS_PORT, ENTRY_UDP_PORT, UDP_CAPTURED_MARK, INBOUND_HBONE_PORT, INBOUND_PLAINTEXT_PORT, MANGLE_TABLE, NAT_TABLE,
-    ORIGINAL_SOURCE_MARK, ORIGINAL_SOURCE_ZONE, OUTBOUND_PORT, PACKET_MARK, RAW_TABLE, ROUTE_TABLE,
-    RULE_PRIORITY, UDP_TABLE,
+    ALLOCATED_RANGES, CONNECTION_MARK, DNS_PORT, ENTRY_UDP_PORT, INBOUND_HBONE_PORT,
+    INBOUND_PLAINTEXT_PORT, MANGLE_TABLE, NAT_TABLE, ORIGINAL_SOURCE_MARK, ORIGINAL_SOURCE_ZONE,
+    OUTBOUND_PORT, PACKET_MARK, RAW_TABLE, ROUTE_TABLE, RULE_PRIORITY, UDP_CAPTURED_MARK,
+    UDP_TABLE,
 };
 pub use cluster::kinds::exclusions::Exclusions as Skipped;
 use cluster::kinds::exclusions::is_interface_name;
@@ -61,6 +63,7 @@ pub struct PodOptions {
     pub inbound: Inbound,
     pub dns: Dns,
     pub udp: Udp,
+    pub syns: Syns,
     /// Traffic that arrives from these interfaces is outbound: virtual machines and containers nested in the pod.
     pub outbound_interfaces: Vec<String>,
     pub probes: ProbeOptions,
@@ -95,6 +98,13 @@ pub enum Udp {
     Untouched,
 }
 
+/// Whether ztunnel holds a SYN until it knows that the server accepts.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum Syns {
+    Held,
+    Passed,
+}
+
 impl PodOptions {
     /// The pod's annotations override the node's defaults. Invalid values are ignored.
     pub fn for_pod(annotations: &BTreeMap<String, String>, families: Families, dns: Dns) -> Self {
@@ -121,6 +131,7 @@ impl PodOptions {
                 })
                 .unwrap_or_default(),
             udp: Udp::Untouched,
+            syns: Syns::Passed,
             probes: ProbeOptions::default(),
             skipped: Skipped::default(),
         }
@@ -140,6 +151,8 @@ fn parse_bool(text: &str) -> Option<bool> {
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct PodPlan {
     pub tables: Vec<Table>,
+    /// Apart from the others, because the pod is captured also if the kernel refuses it.
+    pub hold: Option<Table>,
     pub routing: Vec<Routing>,
 }
 
@@ -156,7 +169,9 @@ pub struct Routing {
 }
 
 pub fn pod_plan(options: &PodOptions) -> PodPlan {
-    let mut tables = vec![mangle_table(), nat_table(options), raw_table(options.dns)];
+    let nat = nat_table(options);
+    let hold = (options.syns == Syns::Held).then(|| hold::table(options, &nat));
+    let mut tables = vec![mangle_table(), nat, raw_table(options.dns)];
     match options.udp {
         Udp::Captured => tables.push(udp::table(options)),
         Udp::Blocked => tables.push(udp::blocking_table(options)),
@@ -168,6 +183,7 @@ pub fn pod_plan(options: &PodOptions) -> PodPlan {
     });
     PodPlan {
         tables,
+        hold,
         routing: routing.collect(),
     }
 }
@@ -186,6 +202,7 @@ pub enum CaptureScope {
 /// The plan for a pod that is leaving the mesh.
 pub fn reduced_plan(options: &PodOptions, scope: CaptureScope) -> PodPlan {
     let mut plan = pod_plan(options);
+    plan.hold = None;
     // A UDP flow needs no drain: its next datagram is sent directly.
     plan.tables
         .retain(|table| table.name != UDP_TABLE || scope != CaptureScope::Nothing);
@@ -464,7 +481,7 @@ fn loopback(family: Family) -> IpAddr {
 
 impl fmt::Display for PodPlan {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
-        for table in &self.tables {
+        for table in self.tables.iter().chain(&self.hold) {
             write!(f, "{table}")?;
         }
         self.routing

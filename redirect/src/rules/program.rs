@@ -8,11 +8,11 @@ use std::io;
 use std::path::PathBuf;
 
 use capture::Netns;
-use capture::contract::{BRIDGES_TABLE, MANGLE_TABLE, NAT_TABLE, UDP_TABLE};
+use capture::contract::{BRIDGES_TABLE, HOLD_TABLE, MANGLE_TABLE, NAT_TABLE, SYN_QUEUE, UDP_TABLE};
 use tracing::{info, warn};
 
 use crate::rules::istio::{HOST_CHAINS, IptablesError, IstioRules, POD_CHAINS};
-use crate::rules::model::{Family, Table};
+use crate::rules::model::{Action, Family, Table};
 use crate::rules::nftables::{ApplyOutcome, Drift, NftError, SetMembers, SyncOutcome};
 use crate::rules::plan::{Families, HostOptions, POD_TABLES, PodPlan, TAG_TABLE};
 use crate::rules::routes::RouteError;
@@ -69,6 +69,10 @@ pub fn apply(netns: &Netns, plan: &PodPlan) -> Result<ProgramOutcome, ProgramErr
             nftables::apply(&fallback, &POD_TABLES)
         })?;
         let routing = routes::apply(&plan.routing)?;
+        if let Err(error) = apply_hold_table(plan.hold) {
+            warn!(%error, "the pod's SYNs are not held");
+            metrics::counter!("redirect_failures_total", "step" => "capture").increment(1);
+        }
         // The pod is captured either way, and the next check of its rules tries again.
         record_deletion(
             "pod",
@@ -89,6 +93,20 @@ pub fn apply(netns: &Netns, plan: &PodPlan) -> Result<ProgramOutcome, ProgramErr
             (ApplyOutcome::Unchanged, routes::SyncOutcome::Unchanged) => ProgramOutcome::Unchanged,
         })
     })
+}
+
+/// Leaves the table out on a kernel that lacks a module for it, which ztunnel reports.
+fn apply_hold_table(table: Option<Table>) -> Result<(), NftError> {
+    let table = table.and_then(|mut table| {
+        let queue = nftables::packet_queue::queue_action(SYN_QUEUE).ok()?;
+        for rule in table.chains.iter_mut().flat_map(|chain| &mut chain.rules) {
+            if rule.action == Action::Queue(SYN_QUEUE) {
+                rule.action = queue.clone();
+            }
+        }
+        Some(table)
+    });
+    nftables::apply_or_remove(HOLD_TABLE, table)
 }
 
 /// Enables conntrack and tracks the open connections before the redirect rules are installed.
@@ -146,7 +164,7 @@ fn record_deletion(kind: &'static str, deleted: Result<IstioRules, IptablesError
 pub fn remove(netns: &Netns) -> Result<(), ProgramError> {
     in_netns(netns, || {
         IstioRules::find(POD_CHAINS)?.delete()?;
-        nftables::remove(&POD_TABLES)?;
+        nftables::remove(&[&POD_TABLES[..], &[HOLD_TABLE]].concat())?;
         routes::remove(&FAMILIES.map(plan::routing))?;
         Ok(())
     })

@@ -366,6 +366,7 @@ async fn exchange(socket: &SeqPacket, request: &ZdsRequest) -> Result<ZdsRespons
             let add = AddWorkload {
                 uid: uid.clone(),
                 workload_info: Some(workload_info),
+                hold_syn: pod.holds_syns,
             };
             (workload_request::Payload::Add(add), Some(netns))
         }

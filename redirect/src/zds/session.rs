@@ -26,6 +26,7 @@ pub struct DesiredPod {
     /// `None` if the pod is in the mesh but its namespace is unknown. A ztunnel that already serves it keeps it.
     pub netns: Option<Netns>,
     pub intent: PodIntent,
+    pub holds_syns: bool,
 }
 
 /// What ztunnel should do for a pod.
@@ -97,7 +98,10 @@ enum Phase {
 
 #[derive(Debug)]
 enum PodStatus {
-    Serving(NetnsId),
+    Serving {
+        netns: NetnsId,
+        holds_syns: bool,
+    },
     Draining {
         poll_at: Instant,
     },
@@ -185,7 +189,10 @@ impl ZdsSession {
         let netns = pod.netns.as_ref()?;
         match self.pods.get(uid) {
             _ if role == ZtunnelRole::Older => None,
-            Some(PodStatus::Serving(served)) if *served == netns.id() => None,
+            Some(PodStatus::Serving {
+                netns: served,
+                holds_syns,
+            }) if *served == netns.id() && *holds_syns == pod.holds_syns => None,
             Some(PodStatus::Rejected {
                 netns: rejected,
                 retry_at,
@@ -208,7 +215,7 @@ impl ZdsSession {
             PodStatus::Draining { poll_at } if *poll_at > now => {
                 Some(NextAction::Wait(Some(*poll_at)))
             }
-            PodStatus::Serving(_) | PodStatus::Kept | PodStatus::Draining { .. } => {
+            PodStatus::Serving { .. } | PodStatus::Kept | PodStatus::Draining { .. } => {
                 let uid = uid.to_owned();
                 Some(NextAction::Send(ZdsRequest::Release { uid }))
             }
@@ -235,9 +242,12 @@ impl ZdsSession {
                 self.pods
                     .insert(uid.clone(), PodStatus::Draining { poll_at });
             }
-            ZdsRequest::Add { uid, netns, .. } => {
+            ZdsRequest::Add { uid, netns, pod } => {
                 let status = if error.is_empty() {
-                    PodStatus::Serving(netns.id())
+                    PodStatus::Serving {
+                        netns: netns.id(),
+                        holds_syns: pod.holds_syns,
+                    }
                 } else {
                     let attempts = match self.pods.get(uid) {
                         Some(PodStatus::Rejected {
@@ -275,6 +285,7 @@ mod tests {
             service_account: "web".into(),
             netns,
             intent: PodIntent::Serve,
+            holds_syns: false,
         }
     }
 

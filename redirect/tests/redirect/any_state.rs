@@ -26,8 +26,8 @@ use redirect::rules::model::{
     Action, BaseChain, Chain, ChainKind, Family, Hook, Match, Rule, Set, Table, Transport,
 };
 use redirect::rules::plan::{
-    CaptureScope, Dns, Families, Inbound, POD_TABLES, PodOptions, PodPlan, Skipped, Udp, pod_plan,
-    reduced_plan,
+    CaptureScope, Dns, Families, Inbound, POD_TABLES, PodOptions, PodPlan, Skipped, Syns, Udp,
+    pod_plan, reduced_plan,
 };
 use redirect::rules::probes::ProbeOptions;
 use redirect::rules::program::ProgramOutcome;
@@ -86,6 +86,7 @@ fn options() -> impl Strategy<Value = PodOptions> {
             outbound_interfaces: if vms { vec!["vm0".into()] } else { vec![] },
             probes: ProbeOptions::default(),
             skipped: Skipped::default(),
+            syns: Syns::Passed,
         },
     )
 }
@@ -259,6 +260,7 @@ fn foreign_table() -> Table {
         outbound_interfaces: vec!["eth1".into()],
         probes: ProbeOptions::default(),
         skipped: Skipped::default(),
+        syns: Syns::Passed,
     })
     .tables
     .remove(1);
@@ -336,6 +338,7 @@ impl TableAnomaly {
                     outbound_interfaces: vec![],
                     probes: ProbeOptions::default(),
                     skipped: Skipped::default(),
+                    syns: Syns::Passed,
                 });
                 let planned = plan
                     .tables
@@ -710,6 +713,7 @@ fn a_plan_converges_from_each_known_kind_of_leftover() {
         outbound_interfaces: vec![],
         probes: ProbeOptions::default(),
         skipped: Skipped::default(),
+        syns: Syns::Passed,
     });
     let clean = InitialState {
         tables: vec![],

@@ -5,7 +5,7 @@
 use std::path::Path;
 
 use redirect::rules::plan::{
-    CaptureScope, Dns, Families, HostOptions, Inbound, PodOptions, Skipped, Udp, host_plan,
+    CaptureScope, Dns, Families, HostOptions, Inbound, PodOptions, Skipped, Syns, Udp, host_plan,
     pod_plan, reduced_plan,
 };
 use redirect::rules::probes::ProbeOptions;
@@ -35,6 +35,7 @@ fn options() -> PodOptions {
         outbound_interfaces: Vec::new(),
         probes: ProbeOptions::default(),
         skipped: Skipped::default(),
+        syns: Syns::Passed,
     }
 }
 

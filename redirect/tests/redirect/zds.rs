@@ -134,6 +134,7 @@ fn pod(netns: Option<Netns>) -> DesiredPod {
         service_account: "clerk".into(),
         netns,
         intent: PodIntent::Serve,
+        holds_syns: false,
     }
 }
 

@@ -130,6 +130,7 @@ impl Dedicated {
             uid: info.to_string().as_str().into(),
             info,
             netns: self.connector.netns.clone(),
+            holds_syns: false,
         };
         proxies
             .start(&pod, NamedSockets::default())

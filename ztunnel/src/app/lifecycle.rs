@@ -242,6 +242,7 @@ impl HotRestart {
                 return Err(error).context(format!("process {pid} did not confirm the takeover"));
             }
         }
+        proxies.set_taken_over();
         if self.admin_servers.lock().is_none() {
             self.start_admin_servers(sockets)?;
         }

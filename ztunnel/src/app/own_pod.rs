@@ -58,5 +58,6 @@ fn find(store: &Store, node: &NodeConfig, address: IpAddr, netns: &Netns) -> Opt
         uid: uid.unwrap_or_else(|| info.to_string().as_str().into()),
         info,
         netns: netns.clone(),
+        holds_syns: false,
     })
 }

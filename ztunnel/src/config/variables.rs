@@ -215,7 +215,11 @@ pub const VARIABLES: &[Variable] = &[
         "send baggage in responses and read the baggage of peers",
     ),
     variable("KEEPALIVE_ENABLED", "true", "TCP keepalive"),
-    variable("KEEPALIVE_TIME", "30s", "idle time before the first probe; from 60s on, an idle half-closed connection is lost"),
+    variable(
+        "KEEPALIVE_TIME",
+        "30s",
+        "idle time before the first probe; from 60s on, an idle half-closed connection is lost",
+    ),
     variable("KEEPALIVE_INTERVAL", "5s", "time between probes"),
     variable(
         "KEEPALIVE_RETRIES",

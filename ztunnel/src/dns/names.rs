@@ -73,7 +73,9 @@ impl ServiceMatch<'_> {
         match (self.kind, &self.members) {
             (MatchKind::Wildcard, _) => None,
             (MatchKind::Exact, None) => Some(service.to_string()),
-            (MatchKind::Exact, Some(_)) => Some(format!("{}.{service}", queried.split('.').next()?)),
+            (MatchKind::Exact, Some(_)) => {
+                Some(format!("{}.{service}", queried.split('.').next()?))
+            }
         }
     }
 }

@@ -10,7 +10,7 @@ use futures_util::FutureExt as _;
 use futures_util::future::Either;
 use hbone::BoxFuture;
 use ops::serve::TcpAcceptor;
-use ops::workers::{Throughput, WorkerSlot};
+use ops::workers::{Throughput, WorkerId, WorkerSlot};
 use tokio::net::{TcpListener, TcpStream};
 use tokio::sync::watch;
 use tracing::{debug, warn};
@@ -18,6 +18,8 @@ use tracing::{debug, warn};
 use super::listener_kind::ListenerKind;
 use crate::limits::{ConnectionPermit, HandshakePermit, LimitExceeded};
 use crate::proxy::context::{PodContext, reset};
+use crate::proxy::held_syns::{Claim, HoldState};
+use crate::proxy::outbound::ClientSocket;
 use crate::proxy::relay::original_destination;
 use crate::proxy::{inbound, outbound, passthrough, socks5};
 use crate::route::canonical;
@@ -73,13 +75,21 @@ impl Listener {
 
     /// Admits a connection and assigns it to a worker, where it stays until it ends.
     fn dispatch(&self, socket: TcpStream, peer: SocketAddr) {
-        let permits = match self.admit(peer) {
-            Ok(permits) => permits,
-            Err(error) => return self.reject_socket(socket, peer, error),
-        };
         let (kind, expected) = match self.classify(&socket) {
             Ok(classified) => classified,
             Err(error) => return debug!(%peer, %error, "connection ended before it was served"),
+        };
+        if let Some(claim) = self.claim(kind, peer) {
+            // Without its receiver, the socket is reset.
+            let _sent = self
+                .move_to(claim.worker, socket)
+                .map(|socket| claim.socket.send(socket));
+            return;
+        }
+
+        let permits = match self.admit(peer) {
+            Ok(permits) => permits,
+            Err(error) => return self.reject_socket(socket, peer, error),
         };
         let (pod, workers) = (&self.pod, &self.pod.shared.workers);
         let client_worker =
@@ -89,18 +99,28 @@ impl Listener {
             None => workers.assign(pod.home, expected),
         };
         let worker = assignment.worker;
-        let moved = match worker == pod.home {
-            true => Ok(socket),
-            false => socket.into_std().and_then(|socket| {
-                let _runtime_guard = workers.enter(worker);
-                TcpStream::from_std(socket)
-            }),
-        };
-        let connection = match moved {
+        let connection = match self.move_to(worker, socket) {
             Ok(socket) => self.serve_connection(kind, socket, peer, assignment, permits),
             Err(error) => return debug!(%peer, %error, "failed to move connection to its worker"),
         };
         workers.spawn(worker, pod.tasks.track_future(connection));
+    }
+
+    /// The task that has opened this connection's upstream while its SYN was held.
+    fn claim(&self, kind: ConnectionKind, peer: SocketAddr) -> Option<Claim> {
+        match (kind, &*self.pod.hold_state.lock()) {
+            (ConnectionKind::Outbound(to), HoldState::On(syns)) => syns.upgrade()?.claim(peer, to),
+            _ => None,
+        }
+    }
+
+    fn move_to(&self, worker: WorkerId, socket: TcpStream) -> io::Result<TcpStream> {
+        if worker == self.pod.home {
+            return Ok(socket);
+        }
+        let socket = socket.into_std()?;
+        let _runtime_guard = self.pod.shared.workers.enter(worker);
+        TcpStream::from_std(socket)
     }
 
     /// Determines the kind of an accepted connection and its expected throughput.
@@ -137,9 +157,13 @@ impl Listener {
         let worker = assignment.worker;
         let pod = Arc::clone(&self.pod);
         let served = match kind {
-            ConnectionKind::Outbound(to) => {
-                Either::Left(outbound::serve(pod, worker, socket, peer, to))
-            }
+            ConnectionKind::Outbound(to) => Either::Left(outbound::serve(
+                pod,
+                worker,
+                ClientSocket::Captured(socket),
+                peer,
+                to,
+            )),
             ConnectionKind::Plaintext(to) => {
                 Either::Right(self.boxed(passthrough::serve(pod, worker, socket, peer, to)))
             }

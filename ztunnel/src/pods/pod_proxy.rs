@@ -5,6 +5,7 @@ use std::io;
 use std::sync::Arc;
 
 use capture::Netns;
+use futures_util::FutureExt as _;
 use parking_lot::Mutex;
 use tokio::net::TcpListener;
 use tokio::sync::watch;
@@ -13,10 +14,32 @@ use tracing::{Instrument as _, info_span, warn};
 use super::listener::Listener;
 use super::listener_kind::{self, ListenerKind};
 use super::state::Pod;
+use super::syn_queue;
 use crate::hot_restart::NamedSockets;
 use crate::proxy::context::{Capture, PodContext, SharedState, StartError};
 use crate::proxy::dns::{self, DnsProxy};
 use crate::proxy::udp::UdpProxy;
+
+/// When this process accepts on listeners that it shares with another (hot restart).
+pub(super) struct Switches {
+    /// False while a successor accepts.
+    pub accepting: watch::Sender<bool>,
+    /// True once a predecessor has stopped accepting.
+    pub taken_over: watch::Sender<bool>,
+}
+
+impl Switches {
+    /// If it `is_awaited`, waits for the takeover or for the pod's drain.
+    fn takeover(&self, pod: &PodContext, is_awaited: bool) -> impl Future<Output = ()> + use<> {
+        let (mut taken_over, drain) = (self.taken_over.subscribe(), pod.drain_signal());
+        async move {
+            tokio::select! {
+                _ = taken_over.wait_for(|is_done| *is_done || !is_awaited) => {}
+                () = drain.requested() => {}
+            }
+        }
+    }
+}
 
 pub(crate) struct PodProxy {
     pub context: Arc<PodContext>,
@@ -32,11 +55,20 @@ impl PodProxy {
         capture: Capture,
         shared: &Arc<SharedState>,
         dns_proxy: Option<&Arc<DnsProxy>>,
-        accept_switch: &watch::Sender<bool>,
+        switches: &Switches,
         mut inherited: NamedSockets,
     ) -> Result<Self, StartError> {
-        let Pod { uid, info, netns } = pod.clone();
+        let Pod {
+            uid,
+            info,
+            netns,
+            holds_syns,
+        } = pod.clone();
         let context = PodContext::new(uid, info, netns, capture, shared)?;
+        context.holds_syns.send_replace(holds_syns);
+        // The predecessor has the queue until the takeover, and needs the sockets of the SYNs that it releases.
+        let defers_outbound = holds_syns && inherited.len() > 0;
+        let accept_switch = &switches.accepting;
         let settings = &shared.settings;
         let (kinds, dns_proxy) = match capture {
             Capture::Redirected => (ListenerKind::all(settings.socks5), dns_proxy),
@@ -72,10 +104,21 @@ impl PodProxy {
             let span = info_span!("proxy", wl = %pod.info);
             let pod = Arc::clone(&context);
             let accepting = Listener { pod, kind, socket }.run(accept_switch.subscribe());
-            let accepting = ops::task::supervised("pod listener", accepting);
+            let takeover =
+                switches.takeover(&context, defers_outbound && kind == ListenerKind::Outbound);
+            let accepting = ops::task::supervised("pod listener", takeover.then(|()| accepting));
             let task = context.tasks.track_future(accepting.instrument(span));
             shared.workers.spawn(context.home, task);
         }
+        let holding = syn_queue::run(Arc::clone(&context), accept_switch.subscribe());
+        let holding = switches
+            .takeover(&context, defers_outbound)
+            .then(|()| holding);
+        context.spawn(
+            ops::task::supervised("SYN queue", holding)
+                .instrument(info_span!("proxy", wl = %pod.info)),
+        );
+
         if let Some((proxy, listeners)) = dns_proxy.zip(dns_listeners) {
             dns::serve(&context, proxy, listeners);
         }

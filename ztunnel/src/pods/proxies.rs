@@ -17,7 +17,7 @@ use tokio::sync::watch;
 use tokio::time::{sleep, sleep_until, timeout};
 use tracing::{info, warn};
 
-use super::pod_proxy::PodProxy;
+use super::pod_proxy::{PodProxy, Switches};
 use super::state::Pod;
 use crate::binding::{BindingError, PodInfo};
 use crate::hot_restart::NamedSockets;
@@ -25,6 +25,7 @@ use crate::limits::PodLimitersView;
 use crate::proxy::context::{Capture, PodContext, SharedState, StartError};
 use crate::proxy::dns::DnsProxy;
 use crate::proxy::dry_run::{DryRunCandidates, DryRunReport};
+use crate::proxy::held_syns::HoldState;
 use crate::proxy::new_waypoints;
 use crate::proxy::resume::ServedPods;
 use crate::proxy::suspended::PodId;
@@ -44,8 +45,7 @@ pub(crate) struct Proxies {
     shared: Arc<SharedState>,
     /// `None` if the DNS proxy is disabled.
     dns_proxy: Option<Arc<DnsProxy>>,
-    /// False while another process accepts on the same listeners (hot restart).
-    accept_switch: watch::Sender<bool>,
+    switches: Switches,
     running: Mutex<BTreeMap<PodUid, Arc<PodProxy>>>,
     pending: Mutex<Vec<(PodUid, PodInfo)>>,
     started: metrics::Counter,
@@ -61,7 +61,10 @@ impl Proxies {
         Self {
             shared,
             dns_proxy,
-            accept_switch: watch::Sender::new(true),
+            switches: Switches {
+                accepting: watch::Sender::new(true),
+                taken_over: watch::Sender::new(false),
+            },
             running: Mutex::default(),
             pending: Mutex::default(),
             started: metrics.counter("workload_manager_proxies_started_total", &[]),
@@ -95,7 +98,7 @@ impl Proxies {
             capture,
             &self.shared,
             self.dns_proxy.as_ref(),
-            &self.accept_switch,
+            &self.switches,
             inherited,
         )?;
         info!(uid = %pod.uid, pod = %pod.info, netns = %pod.netns.id(), source = ?proxy.context.source, handed_over, "proxy started");
@@ -160,7 +163,19 @@ impl Proxies {
 
     /// Pauses or resumes accepting. Listeners stay open, and new connections wait in the backlog.
     pub(crate) fn set_accepting(&self, accepting: bool) {
-        self.accept_switch.send_replace(accepting);
+        self.switches.accepting.send_replace(accepting);
+    }
+
+    /// Records that the predecessor has stopped accepting.
+    pub(crate) fn set_taken_over(&self) {
+        self.switches.taken_over.send_replace(true);
+    }
+
+    pub(crate) fn set_holds_syns(&self, uid: &PodUid, holds: bool) {
+        if let Some(proxy) = self.running.lock().get(uid) {
+            let sender = &proxy.context.holds_syns;
+            sender.send_if_modified(|current| std::mem::replace(current, holds) != holds);
+        }
     }
 
     /// Ends the streams of `/debug/connections`.
@@ -219,6 +234,13 @@ impl Proxies {
                 },
                 binding_error: context.workload().err().map(|error| error.to_string()),
                 connections: Some(context.connections.view()),
+                hold_syn: match &*context.hold_state.lock() {
+                    HoldState::Off => None,
+                    HoldState::On(_) => Some(api::HoldSyn::default()),
+                    HoldState::Failed(error) => Some(api::HoldSyn {
+                        error: Some(error.clone()),
+                    }),
+                },
             };
             pods.insert(context.uid.to_string(), view);
         }
@@ -229,6 +251,7 @@ impl Proxies {
                 state: PodState::Pending,
                 binding_error: None,
                 connections: None,
+                hold_syn: None,
             };
             pods.insert(uid.to_string(), view);
         }

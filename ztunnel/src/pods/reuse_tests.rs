@@ -96,6 +96,7 @@ impl ClusterPod {
             uid: self.uid.clone(),
             info: pod(&name_of(self.name), &account_of(self.account)),
             netns: self.netns,
+            holds_syns: false,
         }
     }
 }

@@ -23,6 +23,8 @@ pub(crate) struct Pod<N> {
     pub uid: PodUid,
     pub info: PodInfo,
     pub netns: N,
+    /// It changes without a restart of the pod's proxy.
+    pub holds_syns: bool,
 }
 
 /// An action for the caller to execute, in order.
@@ -117,7 +119,7 @@ impl<N: Clone + PartialEq> Pods<N> {
         self.pending.remove(&pod.uid);
         let mut actions = Vec::new();
         match self.running.get(&pod.uid) {
-            Some(running) if *running == pod => {
+            Some(running) if running.info == pod.info && running.netns == pod.netns => {
                 return AddOutcome {
                     actions: vec![Action::Stay(pod.uid)],
                     rejection: None,
@@ -251,6 +253,7 @@ mod tests {
             uid: uid.into(),
             info,
             netns,
+            holds_syns: false,
         }
     }
 

@@ -227,6 +227,7 @@ impl ZdsClient {
             Message::Add(pod) => {
                 debug!(uid = %pod.uid, pod = %pod.info, netns = %pod.netns.id(), "pod added");
                 let uid = pod.uid.clone();
+                self.proxies.set_holds_syns(&uid, pod.holds_syns);
                 let AddOutcome { actions, rejection } = self.pods.add(pod);
                 let outcome = self.execute(actions, Some(&uid)).await;
                 match rejection {

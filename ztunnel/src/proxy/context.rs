@@ -31,7 +31,7 @@ use parking_lot::Mutex;
 use proxy_core::telemetry::WorkloadLabels;
 use spiffe::SpiffeId;
 use tokio::net::TcpStream;
-use tokio::sync::Notify;
+use tokio::sync::{Notify, watch};
 use tokio::time::{Instant, timeout};
 use tokio_util::sync::CancellationToken;
 use tokio_util::task::TaskTracker;
@@ -45,6 +45,7 @@ pub(crate) use self::connect::{CONNECT_TIMEOUT, ConnectTarget, SourceMode};
 pub(crate) use self::local_pods::LocalPods;
 pub(crate) use self::local_tunnels::LocalTunnels;
 use super::connections::{ConnectionTracker, InboundAttributes, StopReason};
+use super::held_syns::HoldState;
 use super::throughput_hints::ThroughputHints;
 use crate::binding::PodInfo;
 use crate::config::{
@@ -131,6 +132,9 @@ pub(crate) struct PodContext {
     pub limiters: PodLimiters,
     /// Set if the pod has sockets for UDP.
     pub udp: OnceLock<Arc<super::udp::Flows>>,
+    /// Whether the node agent asks for its SYNs to be held.
+    pub holds_syns: watch::Sender<bool>,
+    pub hold_state: Mutex<HoldState>,
     /// Which source address the application sees.
     pub source: SourceMode,
     pools: Box<[OnceLock<hbone::Pool>]>,
@@ -182,6 +186,8 @@ impl PodContext {
             connections: ConnectionTracker::new(workers),
             limiters: PodLimiters::new(shared.settings.limits),
             udp: OnceLock::new(),
+            holds_syns: watch::Sender::new(false),
+            hold_state: Mutex::default(),
             source,
             pools: (0..workers).map(|_| OnceLock::new()).collect(),
             tunnels: (0..workers).map(|_| Default::default()).collect(),
@@ -260,12 +266,15 @@ impl PodContext {
         };
 
         let resolver = &self.shared.host_resolver;
-        let resolving = resolver.resolve(self.dns_sockets(), source, &host.hostname, destination.ip());
-        let ip = Box::pin(resolving).await.map_err(|reason| route::RouteError::UnresolvedHost {
-            workload: host.uid.clone(),
-            host: host.hostname.clone(),
-            reason,
-        })?;
+        let resolving =
+            resolver.resolve(self.dns_sockets(), source, &host.hostname, destination.ip());
+        let ip = Box::pin(resolving)
+            .await
+            .map_err(|reason| route::RouteError::UnresolvedHost {
+                workload: host.uid.clone(),
+                host: host.hostname.clone(),
+                reason,
+            })?;
         Ok(SocketAddr::new(ip, destination.port()))
     }
 

@@ -94,6 +94,16 @@ impl Inbound<'_> {
         Box::pin(self.enforce(pod, workload, tracked)).await
     }
 
+    /// Like [`Self::authorize`], but waits for nothing, and records nothing.
+    pub(crate) fn is_allowed(&self, pod: &PodContext, workload: &Workload) -> bool {
+        workload.network_policy.is_none() || {
+            let store = pod.shared.mesh.read();
+            let flow = self.flow(&store, &pod.shared.settings.network, workload);
+            let checked = CheckedFlow::inbound(flow, self.identity);
+            check(&store, &checked.flow, checked.directions).is_ok()
+        }
+    }
+
     async fn enforce(
         &self,
         pod: &PodContext,

@@ -41,7 +41,9 @@ pub(crate) fn check(pod: &PodContext) {
     };
 
     let mut known = HashMap::new();
-    let stopped = pod.connections.drain_direct(|to| *known.entry(to).or_insert_with(|| has_waypoint(to)));
+    let stopped = pod
+        .connections
+        .drain_direct(|to| *known.entry(to).or_insert_with(|| has_waypoint(to)));
     if stopped > 0 {
         info!(pod = %pod.info, stopped, "closed connections that skip a new waypoint");
     }

@@ -3,7 +3,7 @@
 //! their destination is known.
 //!
 //! A connection that is denied or fails to open is closed with RST, so that the application sees an error and not an
-//! empty response. It fails closed: traffic that requires a tunnel is never sent without one.
+//! empty response. If its SYN is held, it is refused. It fails closed: traffic that requires a tunnel is never sent without one.
 
 mod attempts;
 mod client;
@@ -33,7 +33,7 @@ use self::hop::{Hop, RejectedRoute};
 pub(super) use self::hop::{PodDialer, Upstream};
 pub(super) use self::same_node::SameNodeConnection;
 use super::connections::TrackedConnection;
-use super::context::{PodContext, reset};
+use super::context::PodContext;
 use super::relay::{Ending, relay_linkerd, relay_sockets, until_stopped};
 use crate::dns::hostnames::HostError;
 use crate::endpoints::{EndpointGuard, domain_of, endpoint_of};
@@ -48,7 +48,7 @@ const MAX_DNS_FALLBACKS: usize = 3;
 pub(crate) fn serve(
     pod: Arc<PodContext>,
     worker: WorkerId,
-    client: TcpStream,
+    client: ClientSocket,
     peer: SocketAddr,
     destination: SocketAddr,
 ) -> impl Future<Output = ()> + Send {
@@ -59,7 +59,7 @@ pub(crate) fn serve(
             Ok(source) => source,
             Err(failure) => {
                 pod.record_rejection(Reporter::Source, peer, destination, &failure);
-                reset(client);
+                client.reject(&failure).await;
                 return None;
             }
         };
@@ -71,7 +71,7 @@ pub(crate) fn serve(
             source: &source,
             trace,
         };
-        ctx.open(ClientSocket::captured(client)).await
+        ctx.open(client).await
     };
     let span = debug_span!("outbound", id = format_args!("{trace:032x}"));
     // Once the connection is open, its tracker entry delivers an abort like any other stop.
@@ -173,7 +173,7 @@ impl OutboundContext<'_> {
                 return None;
             }
         };
-        match client.accept().await {
+        match client.accept(self.worker).await {
             Ok(client) => Some(OpenConnection {
                 client,
                 upstream,

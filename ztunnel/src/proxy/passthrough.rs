@@ -4,7 +4,7 @@
 //! A connection that did not come through a tunnel has no identity; authorization policies decide whether it is
 //! allowed.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use futures_util::TryFutureExt as _;
@@ -118,6 +118,35 @@ async fn handle(
     };
     relay(pod, sockets, destination, record, tracked).await;
     Ok(())
+}
+
+/// Whether plaintext from `peer` would be passed to the application at `destination`. False if that is not known yet.
+pub(crate) fn would_reach_application(
+    pod: &PodContext,
+    peer: IpAddr,
+    destination: SocketAddr,
+) -> bool {
+    let Ok(workload) = pod.try_workload_for_address(destination.ip()) else {
+        return false;
+    };
+    let attrs = InboundAttributes {
+        is_sent_to_waypoint: false,
+        source_ip: peer,
+        identity: None,
+        claimed_caller: None,
+        claimed_rules: None,
+        destination,
+    };
+    let inbound = network_policies::Inbound {
+        peer,
+        identity: None,
+        claimed_caller: None,
+        destination,
+        protocol: Protocol::Tcp,
+    };
+    !linkerd::is_inbound_port(&workload, destination.port())
+        && inbound.is_allowed(pod, &workload)
+        && pod.allows(&attrs)
 }
 
 /// A connection or a UDP flow that did not come through a tunnel.

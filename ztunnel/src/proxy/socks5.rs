@@ -85,7 +85,7 @@ pub(crate) async fn serve(
                 source: &request.source,
                 trace: rand::random(),
             };
-            outbound::route_and_relay(ctx, ClientSocket::socks5(client)).await;
+            outbound::route_and_relay(ctx, ClientSocket::Socks5(client)).await;
         }
         Err(failure) => {
             let destination = match target {

@@ -561,6 +561,7 @@ impl FakeAgent {
             service_account: name.into(),
         };
         let add = AddWorkload {
+            hold_syn: false,
             uid: format!("uid-{name}"),
             workload_info: Some(info),
         };

@@ -106,9 +106,15 @@ pub(super) fn after_applying(
     }
     let mut applied = apply(&stored, manifests);
     let pods = mesh.mesh_pods().ok();
-    let listed = pods.as_ref().and_then(|pods| pods.agent_variable("TRAFFIC_EXCLUSION_NAMESPACES"));
+    let listed = pods
+        .as_ref()
+        .and_then(|pods| pods.agent_variable("TRAFFIC_EXCLUSION_NAMESPACES"));
     let installation = Installation {
-        exclusion_namespaces: listed.unwrap_or_default().split(',').map(|name| name.trim().to_owned()).collect(),
+        exclusion_namespaces: listed
+            .unwrap_or_default()
+            .split(',')
+            .map(|name| name.trim().to_owned())
+            .collect(),
         revision: mesh.revision().map(str::to_owned),
         enforces_network_policy: mesh
             .query_any::<State>(CONFIG_DUMP)

@@ -7,11 +7,13 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use time::OffsetDateTime;
 
-use super::{Finding, Level, control_plane, install, linkerd, nodes};
+use super::{Finding, Level, control_plane, held_syns, install, linkerd, nodes};
 use crate::client::admin::AdminRequest;
 use crate::client::kubectl::NAMESPACES;
-use crate::client::response::Response;
-use crate::client::ztunnels::{CONFIG_DUMP, ISTIOD_ADMIN_PORT, Pod, QueryResult, Ztunnels};
+use crate::client::response::{ConfigDump, Response};
+use crate::client::ztunnels::{
+    CONFIG_DUMP, ISTIOD_ADMIN_PORT, MeshPods, Pod, QueryResult, Ztunnels,
+};
 use crate::commands::{QueryArgs, Scope, cluster, duration, ipam};
 use crate::kubernetes::Object;
 use crate::output::{CommandResult, Output, note};
@@ -68,6 +70,7 @@ pub(crate) fn render(findings: &[Finding], output: Output) -> (String, ExitCode)
 
 pub(crate) fn findings(ztunnels: &Ztunnels, scope: &Scope) -> Vec<Finding> {
     let mut findings = Vec::new();
+    let mut opt_ins = held_syns::OptIns::default();
     if ztunnels.uses_cluster() {
         let namespace = &ztunnels.system_namespace;
         if let Err(error) = ztunnels.cluster.find::<Object>(NAMESPACES, namespace)
@@ -93,15 +96,41 @@ pub(crate) fn findings(ztunnels: &Ztunnels, scope: &Scope) -> Vec<Finding> {
                 None => findings.extend(component.findings(checked)),
             }
         }
-        findings.extend(check_mesh_pods(ztunnels, scope));
+        let pods = ztunnels.mesh_pods();
+        // A user who may not list these gets only the reasons that ztunnel knows.
+        let labelled = |kind| {
+            let path = format!("/api/v1/{kind}?labelSelector={}", held_syns::LABEL);
+            ztunnels.cluster.items(&path).unwrap_or_default()
+        };
+        opt_ins = held_syns::OptIns {
+            is_default: pods
+                .as_ref()
+                .is_ok_and(|pods| pods.agent_variable("HOLD_SYN") == Some("true")),
+            namespaces: labelled("namespaces"),
+            pods: labelled("pods"),
+        };
+
+        findings.extend(match pods {
+            Ok(pods) => check_mesh_pods(ztunnels, pods, scope),
+            Err(error) => {
+                let message = format!("can't be listed: {error}");
+                vec![Finding::new("pods of the mesh", Level::Warning, message)]
+            }
+        });
         findings.extend(cluster::summary(ztunnels));
         findings.extend(ipam::summary(ztunnels));
     }
     let now = OffsetDateTime::now_utc();
     match ztunnels.query(CONFIG_DUMP) {
         Ok(responses) => {
-            let evaluate = |response: QueryResult<_>| {
-                super::check_ztunnel(&response.target, response.result, scope, now)
+            let evaluate = |QueryResult::<ConfigDump> { target, result }| {
+                let held = result
+                    .as_ref()
+                    .map(|dump| held_syns::check(&target, &dump.state, &opt_ins));
+                let held = held.unwrap_or_default();
+                super::check_ztunnel(&target, result, scope, now)
+                    .into_iter()
+                    .chain(held)
             };
             findings.extend(responses.into_iter().flat_map(evaluate));
         }
@@ -115,17 +144,7 @@ pub(crate) fn findings(ztunnels: &Ztunnels, scope: &Scope) -> Vec<Finding> {
 }
 
 /// Runs the checks that query the mesh's own pods. Missing pods are reported by the install check.
-fn check_mesh_pods(ztunnels: &Ztunnels, scope: &Scope) -> Vec<Finding> {
-    let mut pods = match ztunnels.mesh_pods() {
-        Ok(pods) => pods,
-        Err(error) => {
-            return vec![Finding::new(
-                "pods of the mesh",
-                Level::Warning,
-                format!("can't be listed: {error}"),
-            )];
-        }
-    };
+fn check_mesh_pods(ztunnels: &Ztunnels, mut pods: MeshPods, scope: &Scope) -> Vec<Finding> {
     let mut findings = nodes::versions(
         pods.replicas
             .iter()

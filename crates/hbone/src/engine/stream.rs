@@ -24,8 +24,8 @@ use crate::error::TunnelError;
 use crate::meter::{Direction, Meter};
 use crate::poll_budget::{POLL_BUDGET_BYTES, yield_task};
 use crate::relay::{
-    COMPLETE_GRACE, RESET_GRACE, RelayEnd, RelayFault, RelayOutcome, RelayProgress, Side, SideError, flushed,
-    outcome,
+    COMPLETE_GRACE, RESET_GRACE, RelayEnd, RelayFault, RelayOutcome, RelayProgress, Side,
+    SideError, flushed, outcome,
 };
 use crate::role::Role;
 use crate::wire;

@@ -534,7 +534,10 @@ impl Forwarder<'_> {
                 && !chosen.workload.is_pod()
                 && matches!(self.origin, Origin::Client(_))
                 && xds.listeners.is_none()
-                && xds.settings.as_ref().is_none_or(|settings| !settings.names_client_outside);
+                && xds
+                    .settings
+                    .as_ref()
+                    .is_none_or(|settings| !settings.names_client_outside);
             return Ok(hides_client.then(|| {
                 let mut anonymous = Box::new(request.clone());
                 super::outgoing::remove_client(anonymous.headers_mut(), caller.ip);

@@ -176,7 +176,10 @@ pub(super) fn remove_client(headers: &mut HeaderMap, client: std::net::IpAddr) {
     validate::remove_header(headers, &CLIENT_CERT);
     validate::remove_header(headers, &LINKERD_CLIENT_ID);
 
-    let Some(list) = headers.get(FORWARDED_FOR).and_then(|list| list.to_str().ok()) else {
+    let Some(list) = headers
+        .get(FORWARDED_FOR)
+        .and_then(|list| list.to_str().ok())
+    else {
         return;
     };
     let (earlier, last) = list.rsplit_once(", ").unwrap_or(("", list));

@@ -10,7 +10,9 @@ use rand::rngs::StdRng;
 use super::*;
 use crate::address::{GatewayAddress, NamespacedHostname, Ports};
 use crate::endpoint_health::EndpointHealth;
+use crate::service::HealthPolicy;
 use crate::service::IpFamilies;
+use crate::workload::HealthStatus;
 use crate::workload::{ApplicationProtocol, ApplicationTunnel, Locality, Membership};
 
 const HOST: &str = "cart.shop.svc.cluster.local";
@@ -417,6 +419,35 @@ fn health_policy_change_makes_unhealthy_endpoints_eligible() {
     store.upsert_service(lenient);
     let lenient = store.service("shop", HOST).unwrap().clone();
     assert_eq!(&*try_pick(&store, &lenient).unwrap().workload.uid, "sick");
+}
+
+#[test]
+fn a_draining_endpoint_is_used_only_while_no_eligible_one_is_ready() {
+    let draining = Workload {
+        status: HealthStatus::Unhealthy,
+        ..workload_at("draining", "n/r/z/node-a")
+    };
+    let endpoints = [
+        draining.with_template(|t| t.draining = true),
+        workload_at("ready", "n/r/z/node-b"),
+    ];
+    let source = workload_at("source", "n/r/z/node-a");
+
+    for (service, endpoints, expected) in [
+        (service(), &endpoints[..], "ready"),
+        (service(), &endpoints[..1], "draining"),
+        (
+            balanced(Mode::Strict, &[Scope::Node]),
+            &endpoints[..],
+            "draining",
+        ),
+    ] {
+        let (store, service) = store(service, endpoints.to_vec());
+        let eligible =
+            eligible_endpoints(&store, &service, &source, 80, PortRule::Defined, &[]).unwrap();
+        let uids = Vec::from_iter(eligible.iter().map(|(workload, _)| &*workload.uid));
+        assert_eq!(uids, [expected]);
+    }
 }
 
 #[test]

@@ -215,7 +215,11 @@ fn linkerd(wire: wire::Linkerd) -> Result<Linkerd, FieldError> {
 fn exclusions(wire: wire::Exclusions) -> Result<crate::workload::Exclusions, FieldError> {
     let ranges = |field: &str, texts: &[String]| {
         let parsed = texts.iter().map(|text| text.parse());
-        parsed.collect::<Result<Vec<_>, _>>().map_err(|_: ipnet::AddrParseError| FieldError::new(field.to_owned(), "has an invalid CIDR"))
+        parsed
+            .collect::<Result<Vec<_>, _>>()
+            .map_err(|_: ipnet::AddrParseError| {
+                FieldError::new(field.to_owned(), "has an invalid CIDR")
+            })
     };
     Ok(crate::workload::Exclusions {
         inbound_ports: port_ranges("inbound_ports", &wire.inbound_ports)?,

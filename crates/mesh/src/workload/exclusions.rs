@@ -33,6 +33,9 @@ impl Exclusions {
     /// Whether the pod's connections to `destination` bypass its ztunnel.
     pub fn exempts_outbound(&self, destination: SocketAddr) -> bool {
         contains(&self.outbound_ports, destination.port())
-            || self.destinations.iter().any(|range| range.contains(&destination.ip()))
+            || self
+                .destinations
+                .iter()
+                .any(|range| range.contains(&destination.ip()))
     }
 }

@@ -3,19 +3,19 @@
 
 pub(crate) mod addresses;
 pub(crate) mod binding;
+mod exclusions;
 pub(crate) mod gateway;
 pub(crate) mod hosts;
 pub(crate) mod namespace;
 pub(crate) mod network_policy;
 pub(crate) mod networks;
+mod opt_in_labels;
 pub(crate) mod pod;
 pub(crate) mod service;
 pub(crate) mod service_entry;
 mod size;
 pub(crate) mod slice;
 mod udp_endpoints;
-mod exclusions;
-mod udp_label;
 pub(crate) mod workload_entry;
 
 use super::state::area;

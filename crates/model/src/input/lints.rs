@@ -14,13 +14,15 @@ use crate::status::{APPLY_FAILED, NOT_PERMITTED};
 use crate::wellknown;
 
 const INJECTION: &str = "istio-injection";
-const POD_SETTINGS: [&str; 4] = [
+const POD_SETTINGS: [&str; 5] = [
+    "culvert.io/hold-syn",
     wellknown::DATAPLANE_MODE,
     wellknown::USE_WAYPOINT,
     wellknown::REQUIRE_WAYPOINT,
     "culvert.io/udp",
 ];
-const LABELS: [&str; 11] = [
+const LABELS: [&str; 12] = [
+    "culvert.io/hold-syn",
     wellknown::DATAPLANE_MODE,
     wellknown::USE_WAYPOINT,
     wellknown::USE_WAYPOINT_NAMESPACE,
@@ -111,8 +113,11 @@ pub(crate) fn outside_template(
             .into_iter()
             .flatten()
         {
-            let is_for_pods =
-                key.starts_with("ambient.istio.io/") || POD_SETTINGS.iter().chain(&kinds::exclusions::ANNOTATIONS).any(|known| known == key);
+            let is_for_pods = key.starts_with("ambient.istio.io/")
+                || POD_SETTINGS
+                    .iter()
+                    .chain(&kinds::exclusions::ANNOTATIONS)
+                    .any(|known| known == key);
             if is_for_pods && template["metadata"][section].get(key).is_none() {
                 findings.push(Code::NoEffect.at(
                     format!("metadata.{section}[{key:?}]"),

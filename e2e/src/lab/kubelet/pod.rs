@@ -88,12 +88,20 @@ impl PodRunner {
     }
 
     /// Like the kubelet, reports the final phase only after the sandbox is gone.
-    async fn complete(&self, network: PodNetwork, containers: &[ContainerState], completion: Completion) {
+    async fn complete(
+        &self,
+        network: PodNetwork,
+        containers: &[ContainerState],
+        completion: Completion,
+    ) {
         self.remove_sandbox(&network).await;
 
         let Completion { phase, reason } = completion;
         let reporting = async {
-            while !self.report(Some(&network), containers, phase, reason.clone()).await {
+            while !self
+                .report(Some(&network), containers, phase, reason.clone())
+                .await
+            {
                 tokio::time::sleep(MAX_BACKOFF).await;
             }
         };

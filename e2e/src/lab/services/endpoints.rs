@@ -153,7 +153,10 @@ impl ServicePlan {
                 }
             }
         }
-        for endpoint in endpoints.iter().filter(|endpoint| is_headless && !endpoint.is_terminating) {
+        for endpoint in endpoints
+            .iter()
+            .filter(|endpoint| is_headless && !endpoint.is_terminating)
+        {
             for address in endpoint
                 .addresses
                 .iter()
@@ -245,8 +248,8 @@ fn endpoints(service: &str, spec: &ServiceSpec, objects: &[&Object]) -> Vec<Endp
 fn from_pod(service: &str, spec: &ServiceSpec, pod: &Pod) -> Option<Endpoint> {
     let (pod_spec, status) = (pod.spec.as_ref()?, pod.status.as_ref()?);
     let mut conditions = status.conditions.iter().flatten();
-    let is_ready = conditions
-        .any(|condition| condition.type_ == "Ready" && condition.status == "True");
+    let is_ready =
+        conditions.any(|condition| condition.type_ == "Ready" && condition.status == "True");
     let publishes_all = spec.publish_not_ready_addresses == Some(true);
     if !is_ready && !publishes_all {
         return None;

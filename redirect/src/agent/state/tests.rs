@@ -53,6 +53,7 @@ fn state(sandboxes: &[Sandbox]) -> AgentState {
         enrolment: EnrolmentSettings::default(),
         families: Families::Dual,
         dns: Dns::Untouched,
+        syns: Syns::Passed,
         exclusion_namespaces: Vec::new(),
         probe_sources: ProbeSources::default(),
         probe_key: None,

@@ -27,19 +27,33 @@ pub(crate) fn skipped_by_linkerd(
 
 /// Linkerd's sidecars reach the pod's other ports through [`INBOUND_PORT`], so that port is never exempt.
 pub(super) fn inbound_rules(excluded: &Exclusions) -> impl Iterator<Item = Rule> {
-    let sources = excluded.sources.iter().map(|range| Match::SourceRange(range.trunc()));
+    let sources = excluded
+        .sources
+        .iter()
+        .map(|range| Match::SourceRange(range.trunc()));
     let interfaces = excluded.interfaces.iter().cloned().map(Match::InInterface);
     let is_direct = Match::DestinationPort(Transport::Tcp, CmpOp::Ne, INBOUND_PORT);
 
-    let all = ports(&excluded.inbound_ports).chain(sources).chain(interfaces);
+    let all = ports(&excluded.inbound_ports)
+        .chain(sources)
+        .chain(interfaces);
     all.map(move |exempt| rule([exempt, is_direct.clone()], Action::Accept))
 }
 
 pub(super) fn outbound_rules(excluded: &Exclusions) -> impl Iterator<Item = Rule> {
-    let destinations = excluded.destinations.iter().copied().map(Match::DestinationRange);
-    let interfaces = excluded.interfaces.iter().map(|name| Match::OutInterface(CmpOp::Eq, name.clone()));
+    let destinations = excluded
+        .destinations
+        .iter()
+        .copied()
+        .map(Match::DestinationRange);
+    let interfaces = excluded
+        .interfaces
+        .iter()
+        .map(|name| Match::OutInterface(CmpOp::Eq, name.clone()));
 
-    let all = ports(&excluded.outbound_ports).chain(destinations).chain(interfaces);
+    let all = ports(&excluded.outbound_ports)
+        .chain(destinations)
+        .chain(interfaces);
     all.map(|exempt| rule([exempt], Action::Accept))
 }
 

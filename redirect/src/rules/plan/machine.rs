@@ -68,6 +68,7 @@ impl Exclusions {
 
 pub fn machine_plan(options: &MachineOptions) -> PodPlan {
     PodPlan {
+        hold: None,
         tables: vec![
             mangle_table(options),
             nat_table(options),

@@ -64,7 +64,9 @@ pub(crate) fn arrive(
     let is_from_waypoint = identity.as_ref().is_some_and(|identity| {
         route::is_trusted_waypoint(ctx.store, workload, ctx.network, (identity, peer))
     });
-    let is_excluded = protocol == Protocol::Tcp && identity.is_none() && is_exempt(workload, peer, destination.port());
+    let is_excluded = protocol == Protocol::Tcp
+        && identity.is_none()
+        && is_exempt(workload, peer, destination.port());
     let is_captured = !workload.native_tunnel
         && !is_excluded
         && match protocol {

@@ -206,7 +206,11 @@ impl PathTracer<'_> {
             verdict: if is_exempt(workload, connection.source_ip, to.port()) {
                 no_policy(NO_POLICIES_EXCLUDED)
             } else if workload.protocol_for(to.port()) == TunnelProtocol::Hbone {
-                evaluate(workload, &self.ctx.store.policies_for(workload), &connection)
+                evaluate(
+                    workload,
+                    &self.ctx.store.policies_for(workload),
+                    &connection,
+                )
             } else {
                 no_policy(NO_POLICIES_OUTSIDE)
             },

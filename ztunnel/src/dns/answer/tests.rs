@@ -98,7 +98,10 @@ fn an_alias_is_answered_with_its_target_and_the_targets_addresses() {
     assert_eq!(
         read(&message),
         [
-            owned("Echo.Shop.shop.svc.cluster.local", "echo.shop.svc.cluster.local"),
+            owned(
+                "Echo.Shop.shop.svc.cluster.local",
+                "echo.shop.svc.cluster.local"
+            ),
             owned("echo.shop.svc.cluster.local", "10.0.0.0"),
         ]
     );

@@ -5,6 +5,9 @@ use mesh::workload::Membership;
 use mesh::{NamespacedHostname, NetworkAddress, Ports, Workload};
 
 use super::super::message::RecordType;
+use mesh::service::HealthPolicy;
+use mesh::workload::HealthStatus;
+
 use super::*;
 
 fn rng() -> rand::rngs::StdRng {
@@ -133,10 +136,7 @@ fn a_search_domain_is_stripped() {
         ("echo.shop.shop.svc.cluster.local", "10.96.0.1"),
         ("echo.shop.svc.cluster.local", "10.96.0.1"),
         ("api.example.com", "240.0.0.1"),
-        (
-            "api.example.com.shop.svc.cluster.local",
-            "240.0.0.1",
-        ),
+        ("api.example.com.shop.svc.cluster.local", "240.0.0.1"),
         ("api.example.com.svc.cluster.local", "240.0.0.1"),
         ("api.example.com.cluster.local", "240.0.0.1"),
         // The queried name matches the wildcard just like the stripped one.
@@ -167,7 +167,8 @@ fn any_other_form_of_a_name_is_an_alias_of_the_full_name() {
         ("x.wild.example.com", None),
     ] {
         let query = Query::for_host(host, RecordType::A).unwrap();
-        let Decision::Answer(answer) = decide(&store, &domains(), CLIENT, &query, &mut rng()) else {
+        let Decision::Answer(answer) = decide(&store, &domains(), CLIENT, &query, &mut rng())
+        else {
             panic!("{host} is forwarded");
         };
         assert_eq!(answer.alias_of.as_deref(), expected, "{host}");

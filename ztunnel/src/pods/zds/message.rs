@@ -95,7 +95,12 @@ pub(super) fn decode(packet: Packet) -> Result<Message, MessageError> {
                 namespace: info.namespace.into(),
                 service_account: info.service_account.into(),
             };
-            Ok(Message::Add(Pod { uid, info, netns }))
+            Ok(Message::Add(Pod {
+                uid,
+                info,
+                netns,
+                holds_syns: add.hold_syn,
+            }))
         }
         workload_request::Payload::Keep(keep) => Ok(Message::Keep(uid(&keep.uid)?)),
         workload_request::Payload::Del(del) => Ok(Message::Delete(uid(&del.uid)?)),
@@ -160,6 +165,7 @@ mod tests {
             service_account: "sa".into(),
         };
         AddWorkload {
+            hold_syn: false,
             uid: uid.into(),
             workload_info: Some(info),
         }

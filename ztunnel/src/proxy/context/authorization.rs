@@ -62,6 +62,11 @@ impl PodContext {
         }
     }
 
+    /// Whether the current policies allow a connection. Waits for nothing, and records nothing.
+    pub(crate) fn allows(&self, attrs: &InboundAttributes) -> bool {
+        self.evaluate(attrs).0.is_allowed()
+    }
+
     /// Looks the policies up again, so that an allowed connection does not pay for the cause.
     #[cold]
     fn denial(&self, reason: DenyReason, text: Arc<str>) -> Failure {

@@ -90,7 +90,11 @@ pub(super) async fn serve(pod: Arc<PodContext>, listener: StdUdpSocket) {
 async fn connect(pod: &PodContext, client: SocketAddr) -> Option<Arc<Upstream>> {
     let dialled = capture::conntrack::original_udp_dst(&pod.netns, client, ENTRY_UDP_PORT);
     // A datagram that was addressed to this port would loop.
-    let dialled = dialled.ok()?.filter(|to| ALLOCATED_RANGES.iter().any(|range| range.contains(&to.ip())))?;
+    let dialled = dialled.ok()?.filter(|to| {
+        ALLOCATED_RANGES
+            .iter()
+            .any(|range| range.contains(&to.ip()))
+    })?;
 
     let connecting = async {
         let source = pod.wait_for_workload().await?;
@@ -99,10 +103,15 @@ async fn connect(pod: &PodContext, client: SocketAddr) -> Option<Arc<Upstream>> 
 
         let sockets = pod.dns_sockets();
         let socket = capture::socket::udp_connect(sockets.netns, to, sockets.mark);
-        socket.and_then(UdpSocket::from_std).map_err(|error| Failure::Connect { to, error })
+        socket
+            .and_then(UdpSocket::from_std)
+            .map_err(|error| Failure::Connect { to, error })
     };
     match connecting.await {
-        Ok(socket) => Some(Arc::new(Upstream { socket, sent: Notify::new() })),
+        Ok(socket) => Some(Arc::new(Upstream {
+            socket,
+            sent: Notify::new(),
+        })),
         Err(failure) => {
             let datagram = Envelope::new(client, dialled);
             pod.record_udp_rejection(Reporter::Source, datagram, &failure);

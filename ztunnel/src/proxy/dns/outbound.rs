@@ -49,7 +49,7 @@ pub(super) async fn connect(
     pod.spawn(outbound::serve(
         Arc::clone(pod),
         pod.home,
-        far,
+        outbound::ClientSocket::Captured(far),
         peer,
         server,
     ));

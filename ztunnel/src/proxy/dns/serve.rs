@@ -24,7 +24,9 @@ use tokio::time::timeout;
 use tracing::{Instrument as _, debug, info_span, warn};
 
 use super::lookup::{QueryFailure, QueryOrigin, addressed_server};
-use super::{DnsProxy, MAX_CONNECTIONS_PER_POD, MAX_QUERIES_PER_CONNECTION, MAX_QUERIES_PER_POD, entry_udp};
+use super::{
+    DnsProxy, MAX_CONNECTIONS_PER_POD, MAX_QUERIES_PER_CONNECTION, MAX_QUERIES_PER_POD, entry_udp,
+};
 use crate::config::{DnsListen, InPodConfig, Ipv6, PortReuse};
 use crate::dns::answer::Transport;
 use crate::dns::cache::Cache;
@@ -259,7 +261,14 @@ impl PodDnsServer {
         // From here on it is an ordinary connection, with a tunnel if the server is in the mesh.
         if let Some(server) = zone_server {
             let pod = Arc::clone(&self.pod);
-            outbound::serve(pod, self.pod.home, socket, peer, server).await;
+            outbound::serve(
+                pod,
+                self.pod.home,
+                outbound::ClientSocket::Captured(socket),
+                peer,
+                server,
+            )
+            .await;
         }
     }
 

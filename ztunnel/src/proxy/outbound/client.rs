@@ -4,55 +4,47 @@
 use std::io;
 use std::net::SocketAddr;
 
+use ops::workers::WorkerId;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
 
 use crate::failure::Failure;
 use crate::proxy::context::reset;
+use crate::proxy::held_syns::{HeldSyn, verdict_for};
 use crate::proxy::socks5_reply::{Reply, reply_and_close};
 use crate::route::canonical;
 
-/// An application socket that waits for its upstream connection.
-pub(crate) struct ClientSocket {
-    socket: TcpStream,
-    kind: ClientKind,
-}
-
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-enum ClientKind {
-    /// The application already sees an open connection: success sends nothing, failure sends RST.
-    Captured,
-    Socks5,
+/// An application that waits for its upstream connection.
+pub(crate) enum ClientSocket {
+    /// It already sees an open connection: success sends nothing, failure sends RST.
+    Captured(TcpStream),
+    /// Its `connect()` is still in progress.
+    Held(HeldSyn),
+    /// It has sent a SOCKS5 request and awaits the reply.
+    Socks5(TcpStream),
 }
 
 impl ClientSocket {
-    /// A client whose connection was redirected.
-    pub(crate) fn captured(socket: TcpStream) -> Self {
-        Self {
-            socket,
-            kind: ClientKind::Captured,
-        }
-    }
-
-    /// A client that has sent a SOCKS5 request and awaits the reply.
-    pub(crate) fn socks5(socket: TcpStream) -> Self {
-        Self {
-            socket,
-            kind: ClientKind::Socks5,
-        }
-    }
-
     /// The local address of the accepted socket.
     pub(super) fn local_addr(&self) -> Option<SocketAddr> {
-        self.socket.local_addr().map(canonical).ok()
+        match self {
+            Self::Captured(socket) | Self::Socks5(socket) => {
+                socket.local_addr().map(canonical).ok()
+            }
+            Self::Held(_) => None,
+        }
     }
 
     /// Reports success and returns the socket, which carries only application data from now on.
-    pub(super) async fn accept(mut self) -> io::Result<TcpStream> {
-        if self.kind == ClientKind::Socks5 {
-            self.socket.write_all(&Reply::Succeeded.bytes()).await?;
+    pub(super) async fn accept(self, worker: WorkerId) -> io::Result<TcpStream> {
+        match self {
+            Self::Captured(socket) => Ok(socket),
+            Self::Held(syn) => syn.release(worker).await,
+            Self::Socks5(mut socket) => {
+                socket.write_all(&Reply::Succeeded.bytes()).await?;
+                Ok(socket)
+            }
         }
-        Ok(self.socket)
     }
 
     pub(super) async fn reject(self, failure: &Failure) {
@@ -62,10 +54,12 @@ impl ClientSocket {
     /// Like [`Self::reject`], but the returned future does not borrow `failure`.
     pub(super) fn rejection(self, failure: &Failure) -> impl Future<Output = ()> + use<> {
         let reply = Reply::from_failure(failure);
+        let verdict = verdict_for(failure);
         async move {
-            match self.kind {
-                ClientKind::Captured => reset(self.socket),
-                ClientKind::Socks5 => reply_and_close(self.socket, &reply.bytes()).await,
+            match self {
+                Self::Captured(socket) => reset(socket),
+                Self::Held(syn) => syn.refuse(verdict),
+                Self::Socks5(socket) => reply_and_close(socket, &reply.bytes()).await,
             }
         }
     }

@@ -195,7 +195,9 @@ impl<'a> OutboundFlow<'a> {
         }
 
         let store = pod.shared.mesh.read();
-        match with_input(source, entry, *destination, |input| input.policy_flow(&store, route)) {
+        match with_input(source, entry, *destination, |input| {
+            input.policy_flow(&store, route)
+        }) {
             Some(flow) => CheckedFlow::outbound(flow)
                 .admit(&store, tracked)
                 .map_err(denied),
@@ -256,11 +258,9 @@ impl<'a> OutboundFlow<'a> {
         let is_unchanged =
             std::mem::replace(checked_generation, store.generation()) == store.generation();
         is_unchanged && self.route.relay_to.is_none()
-            || route(&store, &self.source, self.entry, self.destination).is_ok_and(
-                |route| {
-                    route.endpoint == self.route.endpoint && route.relay_to == self.route.relay_to
-                },
-            )
+            || route(&store, &self.source, self.entry, self.destination).is_ok_and(|route| {
+                route.endpoint == self.route.endpoint && route.relay_to == self.route.relay_to
+            })
     }
 
     /// Sends plaintext from a socket of its own, because the client expects the replies from the Service's address.
@@ -331,17 +331,28 @@ impl<'a> OutboundFlow<'a> {
 }
 
 /// Fetches the resources for a destination if on-demand xDS is enabled.
-pub(crate) async fn fetch(pod: &PodContext, source: &Workload, destination: SocketAddr) -> Result<(), Failure> {
+pub(crate) async fn fetch(
+    pod: &PodContext,
+    source: &Workload,
+    destination: SocketAddr,
+) -> Result<(), Failure> {
     let shared = &pod.shared;
     if let Some(on_demand) = &shared.on_demand {
         on_demand
-            .fetch(&shared.mesh, |store| required_keys(store, source, destination))
+            .fetch(&shared.mesh, |store| {
+                required_keys(store, source, destination)
+            })
             .await?;
     }
     Ok(())
 }
 
-fn route(store: &Store, source: &Workload, entry: &Entry, destination: SocketAddr) -> Result<UdpRoute, RouteError> {
+fn route(
+    store: &Store,
+    source: &Workload,
+    entry: &Entry,
+    destination: SocketAddr,
+) -> Result<UdpRoute, RouteError> {
     let mut route = with_input(source, entry, destination, |input| input.route(store))?;
     // Passed on unchanged, the datagrams would go to an address that leads nowhere.
     if destination != entry.ends.remote && route.endpoint.is_none() {
@@ -350,7 +361,12 @@ fn route(store: &Store, source: &Workload, entry: &Entry, destination: SocketAdd
     Ok(route)
 }
 
-fn with_input<T>(source: &Workload, entry: &Entry, destination: SocketAddr, decide: impl FnOnce(UdpInput<'_>) -> T) -> T {
+fn with_input<T>(
+    source: &Workload,
+    entry: &Entry,
+    destination: SocketAddr,
+    decide: impl FnOnce(UdpInput<'_>) -> T,
+) -> T {
     let endpoint = *entry.endpoint.lock();
     decide(UdpInput {
         source,

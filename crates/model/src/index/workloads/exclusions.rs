@@ -18,14 +18,22 @@ fn are_allowed(state: &State, pod: &NamespacedName) -> bool {
 }
 
 /// The field of the pod's Workload.
-pub(super) fn in_effect(state: &State, name: &NamespacedName, pod: &Pod) -> Option<Box<wire::Exclusions>> {
+pub(super) fn in_effect(
+    state: &State,
+    name: &NamespacedName,
+    pod: &Pod,
+) -> Option<Box<wire::Exclusions>> {
     let excluded = &pod.exclusions.as_ref()?.parsed;
     (pod.tunnel == Tunnel::Captured && are_allowed(state, name)).then(|| {
         Box::new(wire::Exclusions {
             inbound_ports: wire_ports(&excluded.inbound_ports),
             outbound_ports: wire_ports(&excluded.outbound_ports),
             sources: excluded.sources.iter().map(ToString::to_string).collect(),
-            destinations: excluded.destinations.iter().map(ToString::to_string).collect(),
+            destinations: excluded
+                .destinations
+                .iter()
+                .map(ToString::to_string)
+                .collect(),
             interfaces: excluded.interfaces.clone(),
         })
     })

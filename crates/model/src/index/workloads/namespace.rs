@@ -7,7 +7,7 @@ use kinds::linkerd::annotations::Annotations;
 use kinds::{Kind, ObjectKey};
 
 use super::binding::check_waypoint_label;
-use super::udp_label;
+use super::opt_in_labels;
 use crate::index::engine::{Table, Value};
 use crate::index::findings::Findings;
 use crate::index::state::{Change, Component, State};
@@ -97,7 +97,7 @@ impl Component for Namespaces {
         for name in self.names() {
             let object = ObjectKey::cluster_scoped(Kind::Namespace, &**name);
             check_waypoint_label(state, &object, &WaypointChoice::Unset, findings);
-            udp_label::check(|| object.clone(), &self.get(name).labels, findings);
+            opt_in_labels::check(|| object.clone(), &self.get(name).labels, findings);
         }
     }
 }

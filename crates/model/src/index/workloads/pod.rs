@@ -150,11 +150,11 @@ impl Component for Pods {
                 check_waypoint_label(state, &name.key(Kind::Pod), &choice, findings);
             }
             super::exclusions::check(state, name, pod, findings);
-            super::udp_label::check(|| name.key(Kind::Pod), &pod.labels, findings);
+            super::opt_in_labels::check(|| name.key(Kind::Pod), &pod.labels, findings);
             if let Some(obstacle) = pod.udp_obstacle
                 && pod.phase == PodPhase::Active
             {
-                super::udp_label::report_obstacle(name.key(Kind::Pod), obstacle, findings);
+                super::opt_in_labels::report_obstacle(name.key(Kind::Pod), obstacle, findings);
             }
         }
     }

@@ -5,8 +5,8 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use k8s_openapi::api::core::v1 as core;
-use kinds::exclusions::Exclusions;
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
+use kinds::exclusions::Exclusions;
 use kinds::linkerd::annotations::Annotations;
 use network_policy::{NamedPort, Protocol};
 
@@ -253,22 +253,35 @@ fn exclusions(
     problems: &mut Vec<Problem>,
 ) -> Option<Box<PodExclusions>> {
     // Istio's sidecar applies them itself.
-    let all = meta.annotations.as_ref().filter(|all| !all.contains_key("sidecar.istio.io/status"))?;
+    let all = meta
+        .annotations
+        .as_ref()
+        .filter(|all| !all.contains_key("sidecar.istio.io/status"))?;
     let is_set = |key: &&str| all.get(*key).is_some_and(|list| !list.trim().is_empty());
     let annotations = Vec::from_iter(kinds::exclusions::ANNOTATIONS.into_iter().filter(is_set));
     if annotations.is_empty() {
         return None;
     }
 
-    let named = |name: &str| ports.iter().find_map(|(own, port)| (own == name).then_some(*port));
+    let named = |name: &str| {
+        ports
+            .iter()
+            .find_map(|(own, port)| (own == name).then_some(*port))
+    };
     let (parsed, invalid) = Exclusions::parse(all, &named);
     problems.extend(invalid.iter().map(|invalid| {
         Problem::new(
             format!("metadata.annotations[{:?}]", invalid.annotation),
-            format!("{:?} {}; its traffic stays captured", invalid.entry, invalid.reason),
+            format!(
+                "{:?} {}; its traffic stays captured",
+                invalid.entry, invalid.reason
+            ),
         )
     }));
-    Some(Box::new(PodExclusions { annotations, parsed }))
+    Some(Box::new(PodExclusions {
+        annotations,
+        parsed,
+    }))
 }
 
 fn member_name(spec: &core::PodSpec) -> Option<Box<MemberName>> {

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Reports a mistaken opt-in to UDP capture, which would leave the traffic in plaintext. The node agent acts on the label.
+//! Reports a mistaken opt-in to UDP capture or to held SYNs. The node agent acts on these labels.
 
 use kinds::restriction::resembles;
 use kinds::{ObjectKey, ProblemKind};
@@ -9,28 +9,32 @@ use crate::index::findings::{Findings, add_finding};
 use crate::input::kubernetes::pod::UdpObstacle;
 use crate::object::{Labels, Problem};
 
-const LABEL: &str = "culvert.io/udp";
+const UDP_LABEL: &str = "culvert.io/udp";
+
+/// Each label, and what an invalid value means.
+const LABELS: [(&str, &str); 2] = [
+    (UDP_LABEL, "UDP is not captured"),
+    ("culvert.io/hold-syn", "it is ignored"),
+];
 
 pub(super) fn check(object: impl Fn() -> ObjectKey, labels: &Labels, findings: &mut Findings) {
     for (key, value) in labels {
-        let reason = if key == LABEL && value != "enabled" && value != "disabled" {
-            format!("{value:?} is neither \"enabled\" nor \"disabled\", so UDP is not captured")
-        } else if key != LABEL && key.contains('/') && resembles(key, LABEL) {
-            format!("has no effect; did you mean {LABEL}?")
-        } else {
-            continue;
-        };
-        add_finding(
-            findings,
-            Code::NoEffect,
-            object(),
-            Problem::new(format!("metadata.labels[{key:?}]"), reason),
-        );
+        for (label, effect) in LABELS {
+            let reason = if key == label && value != "enabled" && value != "disabled" {
+                format!("{value:?} is neither \"enabled\" nor \"disabled\", so {effect}")
+            } else if key != label && key.contains('/') && resembles(key, label) {
+                format!("has no effect; did you mean {label}?")
+            } else {
+                continue;
+            };
+            let problem = Problem::new(format!("metadata.labels[{key:?}]"), reason);
+            add_finding(findings, Code::NoEffect, object(), problem);
+        }
     }
 }
 
 pub(super) fn report_obstacle(pod: ObjectKey, obstacle: UdpObstacle, findings: &mut Findings) {
-    let field = format!("metadata.labels[{LABEL:?}]");
+    let field = format!("metadata.labels[{UDP_LABEL:?}]");
     let problem = match obstacle {
         UdpObstacle::NoSockets => Problem::new(
             field,
