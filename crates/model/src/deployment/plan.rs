@@ -435,6 +435,7 @@ fn deployment(common: &CommonMetadata, settings: &WaypointSettings, names: &Obje
             "template": {
                 "metadata": {"labels": labels, "annotations": annotations},
                 "spec": {
+                    "nodeSelector": {"kubernetes.io/os": "linux"},
                     "serviceAccountName": names.account,
                     // It uses only the projected token below, for the control plane.
                     "automountServiceAccountToken": false,

@@ -524,6 +524,17 @@ fn the_class_is_left_to_a_live_istiod() {
 }
 
 #[test]
+fn pods_run_only_on_linux_nodes() {
+    let mut fixture = Fixture::new(json!({}));
+    fixture.lookup(&[]);
+    fixture.reconcile();
+    assert_eq!(
+        fixture.managed(Kind::Deployment)["spec"]["template"]["spec"]["nodeSelector"],
+        json!({"kubernetes.io/os": "linux"})
+    );
+}
+
+#[test]
 fn pods_get_the_pull_settings_and_a_fixed_user_only_where_one_is_set() {
     let deployment = |change: fn(&mut plan::PodSettings)| {
         let mut fixture = Fixture::new(json!({}));
