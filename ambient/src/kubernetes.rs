@@ -85,6 +85,35 @@ pub(crate) struct Condition {
     pub(crate) observed_generation: Option<u64>,
 }
 
+#[derive(Debug, Clone, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct NodeStatus {
+    /// A quantity is a string or a number.
+    pub(crate) allocatable: BTreeMap<String, Value>,
+    conditions: Vec<Condition>,
+}
+
+impl NodeStatus {
+    /// Whether its kubelet has stopped reporting. A node that only lacks a pod network is not ready either, but runs pods.
+    pub(crate) fn is_down(&self) -> bool {
+        let mut conditions = self.conditions.iter();
+        conditions.any(|condition| condition.kind == "Ready" && condition.status == "Unknown")
+    }
+
+    pub(crate) fn max_pods(&self) -> Option<usize> {
+        self.allocatable.get("pods")?.as_str()?.parse().ok()
+    }
+}
+
+/// A node, for deciding which pods it can run.
+#[derive(Debug, Default, Deserialize)]
+#[serde(default)]
+pub(crate) struct Node {
+    #[serde(flatten)]
+    pub(crate) node: kinds::placement::Node,
+    pub(crate) status: NodeStatus,
+}
+
 /// A pod or a pod template.
 pub(crate) type Pod = Object<PodSpec, PodStatus>;
 

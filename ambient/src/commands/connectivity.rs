@@ -20,7 +20,7 @@ use crate::client::concurrently;
 use crate::client::kubectl::{Cluster, NAMESPACES, name};
 use crate::client::port::Port;
 use crate::client::ztunnels::Ztunnels;
-use crate::kubernetes::{Object, Pod};
+use crate::kubernetes::{Node, Object, Pod};
 use crate::mesh_config;
 use crate::output::{CommandResult, Output, note};
 
@@ -101,12 +101,24 @@ fn findings(arguments: &Arguments) -> Result<Vec<Finding>, Error> {
     }
     let mut agents = ztunnels.mesh_pods()?.agents;
     agents.dedup_by(|a, b| a.node == b.node);
-    agents.truncate(arguments.max_nodes.into());
     if agents.is_empty() {
         return Err(Error::new(
             "connectivity test",
             "no node agent was found; run `ambient check`",
         ));
+    }
+
+    let usable = agents.into_iter().filter(|agent| {
+        let obstacle = obstacle(cluster, &agent.node);
+        if let Some(obstacle) = obstacle {
+            note(format_args!("{} is not tested: {obstacle}", agent.node));
+        }
+        obstacle.is_none()
+    });
+    let agents = Vec::from_iter(usable.take(arguments.max_nodes.into()));
+    if agents.is_empty() {
+        let message = "not tested: every node is full or down".to_owned();
+        return Ok(vec![Finding::new("pods", Level::Warning, message)]);
     }
 
     let namespace = &arguments
@@ -150,6 +162,24 @@ fn findings(arguments: &Arguments) -> Result<Vec<Finding>, Error> {
         note(error);
     }
     findings
+}
+
+/// Why the test's pods cannot run on the node. They bypass the scheduler, so its kubelet would refuse them.
+/// For a user who may not read nodes or all pods, there is none.
+fn obstacle(cluster: &Cluster, name: &str) -> Option<&'static str> {
+    let node: Node = cluster.get(&format!("/api/v1/nodes/{name}")).ok()?;
+    if node.status.is_down() {
+        return Some("it is down");
+    }
+
+    let max_pods = node.status.max_pods()?;
+    let pods: Vec<Pod> = cluster
+        .items(&format!(
+            "/api/v1/pods?fieldSelector=spec.nodeName%3D{name}"
+        ))
+        .ok()?;
+    let running = pods.iter().filter(|pod| !pod.has_ended()).count();
+    (running + plan::MAX_PODS_PER_NODE > max_pods).then_some("it has no room for more pods")
 }
 
 struct Test<'t> {
@@ -241,7 +271,7 @@ impl Test<'_> {
         );
         let unready = Vec::from_iter(pods.iter().filter(|pod| !pod.is_ready()).map(|pod| {
             let message = format!(
-                "{} on {} is {} and not ready; repeat with --keep, and read its events",
+                "{} on {} is {} and not ready; run `ambient connectivity test --keep`, and read its events",
                 pod.metadata.name, pod.spec.node_name, pod.status.phase
             );
             Finding::new("pods", Level::Failure, message)

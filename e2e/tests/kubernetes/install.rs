@@ -364,6 +364,52 @@ async fn nodes_that_cannot_run_the_preflight_are_reported_and_block_nothing() ->
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_node_that_is_down_is_named_before_any_pod_is_awaited() -> Result<()> {
+    let cluster = Cluster::start().await?;
+    let terminal = Terminal(&cluster);
+    for (name, system, ready) in [
+        ("down", "linux", "Unknown"),
+        ("without-network", "linux", "False"),
+        ("other", "windows", "Unknown"),
+    ] {
+        cluster.put(&node(name, system)).await?;
+        let patch = json!({"status": {"conditions": [{"type": "Ready", "status": ready}]}});
+        terminal.kubectl(&format!(
+            "patch node/{name} --subresource status --type merge --patch {patch}"
+        ))?;
+    }
+
+    terminal.ambient(
+        "install --gateway-api none --set image.registry=r.example,crds=false",
+        1,
+        "these nodes are down: down; start or delete them",
+    )?;
+    ensure!(!terminal.has("daemonsets")?);
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn the_connectivity_test_leaves_out_a_full_node() -> Result<()> {
+    let cluster = Cluster::start().await?;
+    let terminal = Terminal(&cluster);
+    terminal.apply("install --set crds=false", 0, "is applied")?;
+    cluster.put(&node("full", "linux")).await?;
+    let patch = json!({"status": {"allocatable": {"pods": "4"}}});
+    terminal.kubectl(&format!(
+        "patch node/full --subresource status --type merge --patch {patch}"
+    ))?;
+    let agent = json!({
+        "apiVersion": "v1", "kind": "Pod",
+        "metadata": {"namespace": "istio-system", "name": "agent", "labels": {"k8s-app": "istio-cni-node"}},
+        "spec": {"nodeName": "full", "serviceAccountName": "istio-cni", "containers": [{"name": "install-cni", "image": "agent"}]},
+    });
+    cluster.put(&agent).await?;
+
+    terminal.ambient("connectivity test", 0, "full is not tested: it has no room")?;
+    Ok(())
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn an_uninstall_fails_until_a_node_without_an_agent_is_cleaned() -> Result<()> {
     let mut cluster = Cluster::start().await?;
     cluster.start_controllers()?;

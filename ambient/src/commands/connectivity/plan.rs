@@ -22,6 +22,9 @@ const UNMESHED: &str = "unmeshed";
 const ROUTED: &str = "routed";
 const WAYPOINT: &str = "waypoint";
 
+/// A member, the two other clients and the waypoint.
+pub(super) const MAX_PODS_PER_NODE: usize = 4;
+
 pub(super) struct Plan<'p> {
     pub(super) namespace: &'p str,
     /// At least one. Each one's node gets a member.

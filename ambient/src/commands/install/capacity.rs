@@ -5,9 +5,8 @@
 
 use std::collections::BTreeMap;
 
-use kinds::placement::{Node, Placement};
+use kinds::placement::Placement;
 use kinds::quantity;
-use serde::Deserialize;
 use serde_json::Value;
 
 use super::disruption::NODES;
@@ -16,27 +15,14 @@ use super::plan::Plan;
 use crate::client::admin::Error;
 use crate::client::kubectl::Cluster;
 use crate::json::{parse_leniently, text};
+use crate::kubernetes::Node;
 
 /// A quantity is a string or a number.
 type Quantities = BTreeMap<String, Value>;
 
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct SizedNode {
-    #[serde(flatten)]
-    node: Node,
-    status: NodeStatus,
-}
-
-#[derive(Default, Deserialize)]
-#[serde(default)]
-struct NodeStatus {
-    allocatable: Quantities,
-}
-
 /// One line for each such DaemonSet.
 pub(super) fn oversized_requests(cluster: &Cluster, plan: &Plan) -> Result<Vec<String>, Error> {
-    let nodes: Vec<SizedNode> = cluster.items(NODES)?;
+    let nodes: Vec<Node> = cluster.items(NODES)?;
     let mut harms = Vec::new();
     for object in &plan.objects {
         let id = Id::of(object);
@@ -47,23 +33,21 @@ pub(super) fn oversized_requests(cluster: &Cluster, plan: &Plan) -> Result<Vec<S
         let pod = &object["spec"]["template"]["spec"];
         let placement: Placement = parse_leniently(pod);
         let requests = parse_leniently(&pod["containers"][0]["resources"]["requests"]);
-        let mut admitted = nodes.iter().filter(|sized| placement.admits(&sized.node));
-        if let Some(shortage) = admitted.find_map(|node| node.shortage(&requests)) {
+        let mut admitted = nodes.iter().filter(|node| placement.admits(&node.node));
+        if let Some(shortage) = admitted.find_map(|node| shortage(node, &requests)) {
             harms.push(format!("{id} {shortage}"));
         }
     }
     Ok(harms)
 }
 
-impl SizedNode {
-    fn shortage(&self, requests: &Quantities) -> Option<String> {
-        requests.iter().find_map(|(resource, requested)| {
-            let requested = text(requested);
-            let available = text(self.status.allocatable.get(resource)?);
-            let node = self.node.name();
-            (quantity::parse(&requested)? > quantity::parse(&available)?).then(|| {
-                format!("requests {resource} {requested}, but the node {node} has {available}")
-            })
+fn shortage(node: &Node, requests: &Quantities) -> Option<String> {
+    requests.iter().find_map(|(resource, requested)| {
+        let requested = text(requested);
+        let available = text(node.status.allocatable.get(resource)?);
+        let node = node.node.name();
+        (quantity::parse(&requested)? > quantity::parse(&available)?).then(|| {
+            format!("requests {resource} {requested}, but the node {node} has {available}")
         })
-    }
+    })
 }

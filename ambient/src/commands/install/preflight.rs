@@ -6,7 +6,7 @@ use std::time::{Duration, Instant};
 
 use admin_api::preflight::{CNI_CONFIGURATION, Report};
 use chart::NAMESPACE;
-use kinds::placement::Node;
+use kinds::placement::Placement;
 use serde_json::{Value, json};
 
 use super::disruption::NODES;
@@ -18,8 +18,8 @@ use crate::client::concurrently;
 use crate::client::kubectl::{Cluster, NAMESPACES};
 use crate::client::ztunnels::QueryResult;
 use crate::commands::check::{self, Finding, Level};
-use crate::json::extended;
-use crate::kubernetes::Pod;
+use crate::json::{extended, parse_leniently};
+use crate::kubernetes::{Node, Pod};
 use crate::output::note;
 
 const NAME: &str = "culvert-preflight";
@@ -41,6 +41,10 @@ pub(super) fn run(
     plan: &Plan,
     timeout: Duration,
 ) -> Result<Vec<Finding>, Error> {
+    if let Some(failure) = nodes_down(cluster, plan)? {
+        return Ok(vec![failure]);
+    }
+
     note(
         "running the preflight on the nodes; if you interrupt it, its pods stay until the next run",
     );
@@ -51,6 +55,25 @@ pub(super) fn run(
         note(error);
     }
     findings
+}
+
+/// No DaemonSet completes while one of its nodes is down, and each such node counts against `maxUnavailable`.
+fn nodes_down(cluster: &Cluster, plan: &Plan) -> Result<Option<Finding>, Error> {
+    let placement: Placement = parse_leniently(&pod(plan)["spec"]);
+    let nodes: Vec<Node> = cluster.items(NODES)?;
+    let down = Vec::from_iter(
+        nodes
+            .iter()
+            .filter(|node| node.status.is_down() && placement.admits(&node.node))
+            .map(|node| node.node.name()),
+    );
+
+    let message = format!(
+        "these nodes are down: {}; start or delete them, or add: --skip-preflight --no-wait --set cni.updateStrategy.rollingUpdate.maxUnavailable={}",
+        down.join(", "),
+        down.len() + 1
+    );
+    Ok((!down.is_empty()).then(|| Finding::new("preflight", Level::Failure, message)))
 }
 
 fn collect(cluster: &Cluster, plan: &Plan, timeout: Duration) -> Result<Vec<Finding>, Error> {
@@ -119,7 +142,7 @@ fn unchecked_nodes(cluster: &Cluster, pods: &[Pod]) -> Result<Option<Finding>, E
     let unchecked = Vec::from_iter(
         nodes
             .iter()
-            .map(Node::name)
+            .map(|node| node.node.name())
             .filter(|name| !checked.contains(name)),
     );
 
