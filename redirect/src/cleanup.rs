@@ -132,7 +132,7 @@ fn clean_pod(netns: &Netns) -> anyhow::Result<bool> {
         return Ok(false);
     }
     let istio = netns.enter(|| IstioRules::find(POD_CHAINS))??;
-    let left_mesh = netns.enter(|| nftables::is_empty_chain(NAT_TABLE, plan::OUTPUT))??;
+    let left_mesh = netns.enter(|| nftables::chain_length(NAT_TABLE, plan::OUTPUT))?? == Some(0);
     if istio.is_empty() && left_mesh {
         program::remove(netns)?;
         return Ok(true);

@@ -311,7 +311,7 @@ fn check_probes(
             CHECK,
             Level::Failure,
             format!("do not reach a captured pod: {cause}"),
-            "kernel: CONFIG_NFT_NAT; as a module: modprobe nft_nat",
+            "first correct the checks of capture; then kernel: CONFIG_NFT_NAT; as a module: modprobe nft_nat",
         ),
     };
     (ProbeMode::Rewritten, finding)

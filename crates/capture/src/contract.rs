@@ -90,6 +90,9 @@ pub const MANGLE_TABLE: &str = "istio-ambient-mangle";
 /// The table that puts ztunnel's own traffic in separate conntrack zones, in pods.
 pub const RAW_TABLE: &str = "istio-ambient-raw";
 
+/// The chain in a machine's [`MANGLE_TABLE`] that exists only while it drops tunnels.
+pub const CLOSED_TUNNELS_CHAIN: &str = "closed-tunnels";
+
 /// The node's set of captured pods' IPv4 addresses, inside [`NAT_TABLE`].
 pub const PROBE_SET_V4: &str = "istio-inpod-probes-v4";
 /// The node's set of captured pods' IPv6 addresses, inside [`NAT_TABLE`].

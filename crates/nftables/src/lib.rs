@@ -202,14 +202,14 @@ pub fn are_active(names: &[&str]) -> Result<bool, NftError> {
         .all(|name| actual.tables.get(*name).is_some_and(is_active)))
 }
 
-/// Whether this chain exists and has no rule.
-pub fn is_empty_chain(table: &str, chain: &str) -> Result<bool, NftError> {
+/// The number of rules in this chain, if it exists.
+pub fn chain_length(table: &str, chain: &str) -> Result<Option<usize>, NftError> {
     let actual = Ruleset::read()?;
     let chain = actual
         .tables
         .get(table)
         .and_then(|table| table.chains.get(chain));
-    Ok(chain.is_some_and(|chain| chain.rules.is_empty()))
+    Ok(chain.map(|chain| chain.rules.len()))
 }
 
 /// Removes the named tables, if they exist.

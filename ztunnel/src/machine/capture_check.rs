@@ -4,11 +4,13 @@
 use std::net::{Ipv4Addr, SocketAddr};
 use std::time::Duration;
 
-use capture::contract::{CONNECTION_MARK, MANGLE_TABLE, NAT_TABLE, RAW_TABLE};
+use capture::contract::{
+    CLOSED_TUNNELS_CHAIN, CONNECTION_MARK, MANGLE_TABLE, NAT_TABLE, RAW_TABLE,
+};
 use ops::health::ReadyHandle;
 use socket2::{Domain, Socket, Type};
 use tokio::sync::watch;
-use tracing::error;
+use tracing::{error, warn};
 
 use super::Health;
 
@@ -20,6 +22,8 @@ enum CaptureError {
     Rules,
     #[error("the routing rule or the route for captured connections is missing")]
     Route,
+    #[error("port 15008 is closed because of the machine's firewall; set TUNNEL_PORTS in mesh.env")]
+    ClosedTunnels,
     #[error(transparent)]
     Nftables(#[from] nftables::NftError),
     #[error("checking the route for captured connections: {0}")]
@@ -29,20 +33,27 @@ enum CaptureError {
 /// Keeps the readiness and the reported health current.
 pub(crate) async fn run(ready: ReadyHandle, health: watch::Sender<Health>) {
     while let Ok(result) = tokio::task::spawn_blocking(check).await {
-        let problem = result.err().map(|error| error.to_string());
-        match &problem {
-            None => ready.ready(),
-            Some(_) => ready.not_ready(),
+        // A machine without tunnels must leave its Services, but can still call others.
+        let is_captured = matches!(result, Ok(()) | Err(CaptureError::ClosedTunnels));
+        if is_captured {
+            ready.ready();
+        } else {
+            ready.not_ready();
         }
 
+        let problem = result.err().map(|error| error.to_string());
         let has_changed = health.send_if_modified(|health| {
             std::mem::replace(&mut health.capture, problem.clone()) != problem
         });
-        if has_changed && let Some(problem) = problem {
-            error!(
+        match problem.filter(|_| has_changed) {
+            Some(problem) if is_captured => {
+                warn!(problem, "no mesh workload can reach this machine")
+            }
+            Some(problem) => error!(
                 problem,
                 "this machine's traffic is not captured: run `redirect machine apply`, and keep `redirect machine watch` running"
-            );
+            ),
+            None => {}
         }
         tokio::time::sleep(CHECK_INTERVAL).await;
     }
@@ -61,8 +72,13 @@ fn check() -> Result<(), CaptureError> {
     socket
         .connect(&unassigned.into())
         .map_err(|_| CaptureError::Route)?;
-    match socket.local_addr()?.as_socket() {
-        Some(source) if source.ip() == unassigned.ip() => Ok(()),
-        _ => Err(CaptureError::Route),
+    let source = socket.local_addr()?.as_socket();
+    if source.is_none_or(|source| source.ip() != unassigned.ip()) {
+        return Err(CaptureError::Route);
+    }
+
+    match nftables::chain_length(MANGLE_TABLE, CLOSED_TUNNELS_CHAIN)? {
+        Some(_) => Err(CaptureError::ClosedTunnels),
+        None => Ok(()),
     }
 }

@@ -55,6 +55,10 @@ fn keeps_its_firewall(machine: &mut Machine) -> Result<()> {
     wait_until_ready()?;
     ensure!(log()?.contains("so that port is closed"), "{}", log()?);
     ensure!(shell("nft list ruleset")?.contains("tcp dport 15008 fib daddr type local counter"));
+    eventually("ztunnel's warning", HANG_TIMEOUT, || {
+        ensure!(log()?.contains("port 15008 is closed because of the machine's firewall"));
+        Ok(())
+    })?;
 
     let apply = machine.unit("ExecStartPre")?;
 

@@ -10,9 +10,9 @@
 use std::net::IpAddr;
 
 use capture::contract::{
-    BRIDGES_TABLE, CONNECTION_MARK, DIVERTED_MARK, INBOUND_HBONE_PORT, INBOUND_PLAINTEXT_PORT,
-    MACHINE_ROUTE_TABLE, MACHINE_RULE_PRIORITY, MANGLE_TABLE, NAT_TABLE, ORIGINAL_SOURCE_MARK,
-    OUTBOUND_PORT, PACKET_MARK, RAW_TABLE,
+    BRIDGES_TABLE, CLOSED_TUNNELS_CHAIN, CONNECTION_MARK, DIVERTED_MARK, INBOUND_HBONE_PORT,
+    INBOUND_PLAINTEXT_PORT, MACHINE_ROUTE_TABLE, MACHINE_RULE_PRIORITY, MANGLE_TABLE, NAT_TABLE,
+    ORIGINAL_SOURCE_MARK, OUTBOUND_PORT, PACKET_MARK, RAW_TABLE,
 };
 use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
@@ -142,12 +142,9 @@ fn mangle_table(options: &MachineOptions) -> Table {
         Action::RestoreMark,
     )];
     prerouting.extend(assign_socket());
-    if options.tunnels == Tunnels::Dropped {
-        let hbone = Match::DestinationPort(Transport::Tcp, CmpOp::Eq, INBOUND_HBONE_PORT);
-
-        // Open tunnels too: one that began while a firewall reload had removed this rule would carry new connections.
-        let matches = [Match::FromNetwork, hbone, Match::LocalDestination];
-        prerouting.push(rule(matches, Action::Drop));
+    let closed_tunnels = (options.tunnels == Tunnels::Dropped).then(closed_tunnels_chain);
+    if closed_tunnels.is_some() {
+        prerouting.push(rule([], Action::Jump(CLOSED_TUNNELS_CHAIN)));
     }
     prerouting.extend(options.inbound.rules(Match::SourceRange));
 
@@ -204,16 +201,30 @@ fn mangle_table(options: &MachineOptions) -> Table {
         ));
     }
 
-    let chains = pod_chains(
+    let mut chains = pod_chains(
         [ChainKind::Filter, ChainKind::Route],
         -150,
         prerouting,
         output,
     );
+    chains.extend(closed_tunnels);
     Table {
         name: MANGLE_TABLE,
         sets: Vec::new(),
         chains,
+    }
+}
+
+/// Drops open tunnels too: one that began while a firewall reload had removed this chain would carry new connections.
+fn closed_tunnels_chain() -> Chain {
+    let hbone = Match::DestinationPort(Transport::Tcp, CmpOp::Eq, INBOUND_HBONE_PORT);
+    Chain {
+        name: CLOSED_TUNNELS_CHAIN,
+        base: None,
+        rules: vec![rule(
+            [Match::FromNetwork, hbone, Match::LocalDestination],
+            Action::Drop,
+        )],
     }
 }
 
