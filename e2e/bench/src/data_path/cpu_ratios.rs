@@ -3,7 +3,7 @@
 
 use super::cases::BenchCase;
 use super::load::LoadKind;
-use super::results::{AES_128, CULVERT, Contestant, DIRECT, RELAY, Results, SHORTCUT};
+use super::results::{AES_128, CULVERT, Contestant, DIRECT, HELD_SYNS, RELAY, Results, SHORTCUT};
 use crate::comparison::Goal;
 
 /// The highest acceptable ratios for a case: to the relay pair, and to Istio's ztunnel.
@@ -18,6 +18,9 @@ const TARGETS: [(&str, f64, f64); 9] = [
     ("connect-16", 0.28, 0.38),
     ("ping-1", 1.05, 0.70),
 ];
+
+/// The highest acceptable ratio of new connections with held SYNs to Istio's ztunnel, which holds none.
+const HELD_SYNS_TARGET: f64 = 0.75;
 
 fn target(case: &BenchCase, reference: &str) -> Option<f64> {
     let (_, relay, istio) = TARGETS.iter().find(|(id, ..)| *id == case.id)?;
@@ -40,19 +43,30 @@ pub(super) fn goals(results: &Results) -> Vec<Goal> {
             );
             let ratio = results.ratio(case, CULVERT, name, |sample| sample.cpu);
             goals.extend(Goal::check(description, ratio, |ratio| ratio <= target));
+
+            if name.starts_with("istio") {
+                let description = format!(
+                    "CPU time with held SYNs relative to {name}, at most {HELD_SYNS_TARGET} ({})",
+                    case.title
+                );
+                let ratio = results.ratio(case, HELD_SYNS, name, |sample| sample.cpu);
+                goals.extend(Goal::check(description, ratio, |ratio| {
+                    ratio <= HELD_SYNS_TARGET
+                }));
+            }
         }
     }
     goals
 }
 
-/// Renders the table, or nothing if no other proxy was measured. Bulk cases have a second row for AES-128-GCM.
+/// Renders the table, or nothing if no other proxy was measured. Bulk cases have a second row for AES-128-GCM, and new connections for held SYNs.
 pub(super) fn markdown(results: &Results) -> String {
     let names = results
         .contestants
         .iter()
         .map(|contestant| &*contestant.name);
     let references: Vec<_> = names
-        .filter(|name| ![DIRECT, CULVERT, SHORTCUT, AES_128].contains(name))
+        .filter(|name| ![DIRECT, CULVERT, SHORTCUT, HELD_SYNS, AES_128].contains(name))
         .collect();
     let row = |case: &BenchCase, contestant: &str, suffix: &str| {
         let cells = references.iter().map(|reference| {
@@ -71,6 +85,7 @@ pub(super) fn markdown(results: &Results) -> String {
     let mut rows = String::new();
     for case in results.cases() {
         rows.extend(row(case, CULVERT, ""));
+        rows.extend(row(case, HELD_SYNS, ", with held SYNs"));
         if matches!(case.kind, LoadKind::BulkUp | LoadKind::BulkDown) {
             rows.extend(row(case, AES_128, ", with AES-128-GCM"));
         }

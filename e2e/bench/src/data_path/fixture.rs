@@ -4,6 +4,7 @@
 //!
 //! ```text
 //!  Culvert's lab       direct: pods outside the mesh      culvert: in it      shortcut: in it, SAME_NODE_SHORTCUT
+//!                      held: in it, with held SYNs
 //!                      relay: pods that each run a plain relay
 //!                      envoy: pods that terminate their own tunnels with Envoy, if it is installed
 //!  each other lab      culvert: pods in the mesh, whose nodes run another ztunnel, or Culvert's with another setting
@@ -19,18 +20,19 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::cases::BenchCase;
 use super::envoy::EnvoySidecars;
-use super::load::{ECHO_PORT, LoadKind, LoadResult};
+use super::load::{ECHO_PORT, LoadKind, LoadResult, REQUESTS_PORT};
 use super::policies;
-use super::results::{AES_128, CULVERT, Contestant, DIRECT, RELAY, SHORTCUT};
+use super::results::{AES_128, CULVERT, Contestant, DIRECT, HELD_SYNS, RELAY, SHORTCUT};
 use e2e::handle::{Lab, LabProcess, StartOptions, eventually, proxy_of};
 use e2e::host::environment::Environment;
 use e2e::topology::{Layout, Node};
+use e2e::workloads::traffic::Outcome;
 
 /// The mesh manifests, to which [`mesh_manifests`] adds the benchmark's proxy settings.
 const MESH: &str = include_str!("../../../manifests/mesh.yaml");
 /// The namespaces of Culvert's lab. Other labs have only the first.
-const NAMESPACES: [&str; 5] = ["culvert", "shortcut", "direct", "relay", "envoy"];
-const MESH_NAMESPACES: [&str; 2] = ["culvert", "shortcut"];
+const NAMESPACES: [&str; 6] = ["culvert", "shortcut", "held", "direct", "relay", "envoy"];
+const MESH_NAMESPACES: [&str; 3] = ["culvert", "shortcut", "held"];
 
 /// Culvert's ztunnel with one setting changed.
 pub(super) struct Variant {
@@ -78,7 +80,7 @@ pub(super) struct Runner {
     /// Namespace of its pods: `client` and `near` on node a, `far` on node b.
     namespace: &'static str,
     proxies: Proxies,
-    placement: Placement,
+    scope: Scope,
     _servers: [ToolProcess; 2],
 }
 
@@ -90,12 +92,13 @@ enum Proxies {
     Envoy(EnvoySidecars),
 }
 
-/// Where the servers of a contestant's cases are.
+/// The cases that a contestant runs.
 #[derive(Clone, Copy, PartialEq, Eq)]
-enum Placement {
-    Both,
+enum Scope {
+    All,
     SameNode,
     OtherNode,
+    NewConnections,
 }
 
 /// A process in the lab that is killed on drop.
@@ -211,7 +214,7 @@ impl Runner {
             },
             Self {
                 proxies: start_relays(lab)?,
-                placement: Placement::OtherNode,
+                scope: Scope::OtherNode,
                 ..new(
                     RELAY,
                     "a plain TCP relay in each pod: no TLS, policy, metrics or log",
@@ -224,12 +227,16 @@ impl Runner {
                 "culvert",
             )?,
             Self {
-                placement: Placement::SameNode,
+                scope: Scope::SameNode,
                 ..new(
                     SHORTCUT,
                     "the same with SAME_NODE_SHORTCUT: no tunnel within a node",
                     "shortcut",
                 )?
+            },
+            Self {
+                scope: Scope::NewConnections,
+                ..new(HELD_SYNS, "Culvert with held SYNs at both ends", "held")?
             },
         ];
         if let Some(binary) = envoy {
@@ -249,7 +256,7 @@ impl Runner {
     ) -> Result<Self> {
         let runner = Self::new(fixtures, fixture, variant.name, variant.about, "culvert")?;
         Ok(Self {
-            placement: Placement::OtherNode,
+            scope: Scope::OtherNode,
             ..runner
         })
     }
@@ -291,22 +298,23 @@ impl Runner {
             fixture,
             namespace,
             proxies: Proxies::Ztunnels,
-            placement: Placement::Both,
+            scope: Scope::All,
             _servers: [serve("far")?, serve("near")?],
         };
         Ok(runner)
     }
 
     pub(super) fn supports(&self, case: &BenchCase) -> bool {
-        match self.placement {
-            Placement::Both => true,
-            Placement::SameNode => case.same_node,
-            Placement::OtherNode => !case.same_node,
+        match self.scope {
+            Scope::All => true,
+            Scope::SameNode => case.same_node,
+            Scope::OtherNode => !case.same_node,
+            Scope::NewConnections => case.kind == LoadKind::Connect,
         }
     }
 
-    /// Waits until traffic flows, and checks that ztunnels enforce the policies, and that the shortcut contestant really
-    /// uses the shortcut.
+    /// Waits until traffic flows, and checks that ztunnels enforce the policies, and that the shortcut and held SYNs
+    /// are in effect for their contestants.
     pub(super) fn warm_up(&self, fixtures: &[Fixture]) -> Result<()> {
         for same_node in [true, false] {
             eventually(
@@ -323,6 +331,14 @@ impl Runner {
         if matches!(self.proxies, Proxies::Ztunnels) {
             policies::require_enforced(lab, self.namespace)
                 .with_context(|| format!("the policies of {}", self.contestant.name))?;
+        }
+        if self.contestant.name == HELD_SYNS {
+            let denied = lab.v4("held/far", REQUESTS_PORT)?.to_string();
+            let report = lab.traffic("held/client", &["get", &denied, "/"])?;
+            ensure!(
+                report.outcome == Outcome::Refused,
+                "SYNs are not held: {report:?}"
+            );
         }
         if self.contestant.name != SHORTCUT {
             return Ok(());
@@ -418,7 +434,7 @@ impl Runner {
 
     /// Whether the memory of its idle connections is measured.
     pub(super) fn is_node_proxy(&self) -> bool {
-        matches!(self.proxies, Proxies::Ztunnels) && self.placement == Placement::Both
+        matches!(self.proxies, Proxies::Ztunnels) && self.scope == Scope::All
     }
 }
 
@@ -463,7 +479,10 @@ pub(super) fn pod_manifests(namespaces: &[&str]) -> String {
     for namespace in namespaces {
         let mut label = "";
         if MESH_NAMESPACES.contains(namespace) {
-            label = "istio.io/dataplane-mode: ambient";
+            label = match *namespace {
+                "held" => "istio.io/dataplane-mode: ambient, culvert.io/hold-syn: enabled",
+                _ => "istio.io/dataplane-mode: ambient",
+            };
             text.push_str(&policies::manifests(namespace));
         }
         text.push_str(&format!(
