@@ -42,6 +42,7 @@ spec:
     - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
     - {name: RUST_LOG, value: info}
     - {name: RUST_BACKTRACE, value: "1"}
+    - {name: HOLD_SYN, value: $(LAB_HOLD_SYN)}
     securityContext:
       capabilities: {drop: [ALL], add: [NET_ADMIN, NET_RAW, SYS_PTRACE, SYS_ADMIN, DAC_OVERRIDE]}
     readinessProbe: {httpGet: {path: /readyz, port: 8000}}
@@ -122,6 +123,7 @@ spec:
     - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
     - {name: RUST_LOG, value: info}
     - {name: RUST_BACKTRACE, value: "1"}
+    - {name: HOLD_SYN, value: $(LAB_HOLD_SYN)}
     securityContext:
       capabilities: {drop: [ALL], add: [NET_ADMIN, NET_RAW, SYS_PTRACE, SYS_ADMIN, DAC_OVERRIDE]}
     readinessProbe: {httpGet: {path: /readyz, port: 8000}}
