@@ -128,12 +128,15 @@ impl Lines {
 impl Explanation {
     pub(super) fn new(summary: ztunnel::Explanation, paths: Vec<Path>) -> Self {
         let steps = paths.iter().flat_map(|path| &path.steps);
+        // The client's own ztunnel is no hop, so its notes have no other place.
+        let departures = steps.clone().filter(|step| step.hop.is_none());
+        let of_client = departures.flat_map(|step| step.decision.notes.clone());
         let dry_runs = steps
             .flat_map(|step| &step.decision.policy_objects)
             .filter(|policy| policy.dry_run);
-        let notes = BTreeSet::from_iter(
-            dry_runs.map(|policy| format!("policy {} is in dry run", policy.policy_name())),
-        );
+        let of_policies =
+            dry_runs.map(|policy| format!("policy {} is in dry run", policy.policy_name()));
+        let notes = BTreeSet::from_iter(of_client.chain(of_policies));
 
         let mut explanation = Self {
             notes: Vec::from_iter(notes),
