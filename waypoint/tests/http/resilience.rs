@@ -254,14 +254,16 @@ async fn concurrent_clients_reuse_a_limited_connection_pool() {
             ..ConnectionLimits::default()
         };
         env.serve_with_policy("app", protocol, vec![], with_limits(limits));
+
+        // The balancer's choices are random, so the share of new connections needs many requests to settle.
         let clients = (0..16).map(|_| async {
-            for _ in 0..25 {
+            for _ in 0..100 {
                 assert_eq!(env.get(vip, "/").await.status, 200);
             }
         });
         futures_util::future::join_all(clients).await;
         let opened = first_count.load(Ordering::SeqCst) + second_count.load(Ordering::SeqCst);
-        assert!(opened <= 100, "{protocol:?}: {opened} for 400 requests");
+        assert!(opened <= 400, "{protocol:?}: {opened} for 1,600 requests");
     }
 }
 
