@@ -6,6 +6,7 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use hbone::{BoxFuture, Dial, PoolKey};
+use socket2::{Domain, Socket, Type};
 use spiffe::SpiffeId;
 use tokio::net::TcpStream;
 
@@ -33,9 +34,13 @@ impl Dial for DirectDialer {
 }
 
 pub(crate) async fn dial(to: SocketAddr) -> io::Result<TcpStream> {
-    let socket = TcpStream::connect(to).await?;
-    socket.set_nodelay(true)?;
+    let socket = Socket::new(Domain::for_address(to), Type::STREAM.nonblocking(), None)?;
+    socket.set_tcp_nodelay(true)?;
     // The client's own probes end at its ztunnel.
     capture::socket::set_keepalive(&socket, capture::socket::Keepalive::default())?;
-    Ok(socket)
+    capture::socket::start_connecting(&socket, to)?;
+
+    let stream = TcpStream::from_std(socket.into())?;
+    stream.writable().await?;
+    proxy_core::connecting::result(&stream).map(|()| stream)
 }

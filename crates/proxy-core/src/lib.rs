@@ -11,6 +11,7 @@
 //! | [`admin`] | the index, log level and shutdown routes |
 //! | [`dry_run`] | the clock, ranking and admin page of policy dry runs |
 //! | [`failover`] | which failures eject a remote cluster or gateway; their log lines, metrics and admin view |
+//! | [`connecting`] | the result of a TCP connect |
 //! | [`fallback_dial`] | tries the other addresses of a host |
 //! | [`host_cache`] | DNS cache for endpoints that have only a host name |
 //! | [`log_throttle`] | limits the log lines that clients can cause |
@@ -23,6 +24,7 @@ pub mod admin;
 pub mod bootstrap;
 mod certificate_metrics;
 pub mod config;
+pub mod connecting;
 mod crl;
 pub mod dry_run;
 pub mod explain;

@@ -86,10 +86,7 @@ impl PodContext {
                 }
                 (ConnectStatus::InProgress, _) => stream.writable().await?,
             }
-            return match stream.take_error()? {
-                Some(error) => Err(error),
-                None => Ok(stream),
-            };
+            return proxy_core::connecting::result(&stream).map(|()| stream);
         }
     }
 
