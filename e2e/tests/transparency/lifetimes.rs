@@ -121,7 +121,8 @@ fn a_slow_server_in_the_mesh_gets_all_from_a_pod_that_is_gone() {
     ];
     for (job, to) in routes {
         let (mut client, server) = open_from(job, "meshed/far", to);
-        client.write_all(&pattern(200_000)).unwrap();
+        // More than the server's buffer, and less than that and a stream's first window, so the pod need not wait.
+        client.write_all(&pattern(90_000)).unwrap();
         drop(client);
         lab().delete("pod", job).unwrap();
         lab().wait_gone(job).unwrap();
@@ -129,7 +130,7 @@ fn a_slow_server_in_the_mesh_gets_all_from_a_pod_that_is_gone() {
         // Longer than the time for which the data of a stream that did not end is kept.
         #[expect(clippy::disallowed_methods, reason = "a timer is under test")]
         std::thread::sleep(Duration::from_secs(10));
-        assert_receives(server, 200_000);
+        assert_receives(server, 90_000);
     }
 }
 

@@ -192,7 +192,16 @@ fn both_applications_observe_the_same_as_without_the_mesh() {
 #[test]
 #[ignore = "takes minutes"]
 fn many_random_scripts_have_the_same_results() {
-    compare(7010, |route| random_scripts(route, 1000..1300));
+    compare(7010, |route| {
+        // A proxy may see the reset before it has noticed that it is connected.
+        let early_reset = |round| {
+            let steps = [SendAndReset(Server, 100)];
+            (format!("early reset {round}"), route.run(&steps))
+        };
+        let mut seen = random_scripts(route, 1000..1300);
+        seen.extend((0..50).map(early_reset));
+        seen
+    });
 }
 
 #[test]
@@ -200,6 +209,14 @@ fn many_random_scripts_have_the_same_results() {
 fn a_half_closed_connection_outlasts_its_conntrack_timeout() {
     // Linux forgets such a connection after 60 s or 120 s, depending on whether its FIN was acknowledged.
     let idle = Idle(Duration::from_secs(130));
+
+    // As kube-proxy does, or the node would forget a Service's connection also without the mesh.
+    let timeout = "/proc/sys/net/netfilter/nf_conntrack_tcp_timeout_close_wait";
+    let node = Host::of(lab(), "node-a").0;
+    node.enter(|| std::fs::write(timeout, "3600"))
+        .unwrap()
+        .unwrap();
+
     std::thread::scope(|scope| {
         for (first_port, asking, answering) in [(7020, Client, Server), (7030, Server, Client)] {
             let steps = [
