@@ -239,8 +239,6 @@ fn run_steps(lab: &LabHandle, programs: &Binaries, source: Source) -> Result<()>
 struct Binaries {
     released: PathBuf,
     handover: Handover,
-    /// Whether the release gives a waypoint another pod template than the current control plane does.
-    has_older_template: bool,
     current: PathBuf,
     links: TempDir,
 }
@@ -258,7 +256,6 @@ impl Binaries {
         let programs = Self {
             released: std::path::absolute(released)?,
             handover: Handover::of_release(&commit)?,
-            has_older_template: commit != "25d505d4",
             current: binaries::build(&Environment::from_process(), Path::new(E2E))?,
             links: tempfile::tempdir()?,
         };
@@ -385,8 +382,8 @@ impl<'a> Mesh<'a> {
                     "/ready",
                 )?;
 
-                // If its pod template differs from the release's, Kubernetes replaces the pod. The image is the same.
-                if self.source == Source::ApiServer && self.programs.has_older_template {
+                // Its pod template differs from every release's, so Kubernetes replaces the pod. The image is the same.
+                if self.source == Source::ApiServer {
                     self.follow_waypoint(self.programs.released.join("waypoint"))?;
                 }
                 ("istiod-lite".to_owned(), program)
