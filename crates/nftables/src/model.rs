@@ -225,7 +225,7 @@ pub enum Action {
     Reject(Rejection),
 }
 
-/// What the sender of a rejected packet is told.
+/// The response to a rejected packet.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum Rejection {
     TcpReset,
