@@ -42,6 +42,7 @@ targets![
     engine_records,
     engine_session,
     engine_settings,
+    external_chain,
     handover,
     headers,
     local_config,

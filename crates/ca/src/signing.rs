@@ -115,7 +115,7 @@ pub enum CaError {
     Unverifiable {
         location: String,
         certificate: &'static str,
-        cause: identity::ChainRejection,
+        cause: identity::validation::ChainRejection,
     },
     #[error("{object}: {error}")]
     Request {

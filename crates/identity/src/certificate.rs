@@ -13,12 +13,12 @@ use rustls::sign::CertifiedKey;
 use rustls::{RootCertStore, ServerConfig};
 use spiffe::{LinkerdDomain, SpiffeId};
 use time::OffsetDateTime;
-use x509_parser::extensions::GeneralName;
 use x509_parser::prelude::{FromDer, X509Certificate};
 use zeroize::Zeroizing;
 
 use crate::cert_path::CertPath;
-use crate::path_validation::{self, PeerChain, VerifyOptions};
+use crate::validation::path::{self, PeerChain, VerifyOptions};
+use crate::validation::{ChainRejection, dns_sans, uri_sans};
 use crate::{
     PeerRole, PeerValidity, RevocationChecker, RevocationList, RevokedCertificate, crypto,
 };
@@ -229,7 +229,7 @@ impl WorkloadCertificate {
         if list.is_empty() {
             return None;
         }
-        list.find(self.path.get_or_init(|| self.build_path()).as_ref()?)
+        list.find(self.path()?)
     }
 
     /// Verifies this certificate without a handshake, for a proxy that handles both ends of a connection. Keep the
@@ -255,8 +255,7 @@ impl WorkloadCertificate {
         if now < self.not_before || now >= self.not_after {
             return Err(InvalidCertificate::OutsideValidity);
         }
-        let path = self.path.get_or_init(|| self.build_path());
-        let path = path.as_ref().ok_or(InvalidCertificate::Untrusted)?;
+        let path = self.path().ok_or(InvalidCertificate::Untrusted)?;
         let revoked = self.revocation.as_ref().map(RevocationChecker::list);
         match revoked.and_then(|list| list.find(path)) {
             Some(revoked) => Err(InvalidCertificate::Revoked(revoked)),
@@ -264,19 +263,38 @@ impl WorkloadCertificate {
         }
     }
 
+    fn path(&self) -> Option<&CertPath> {
+        self.path
+            .get_or_init(|| self.build_path(PeerRole::Server).ok())
+            .as_ref()
+    }
+
     /// The path from this certificate to one of its roots, as a peer with the same roots would build it.
-    fn build_path(&self) -> Option<CertPath> {
-        let provider = crypto::provider();
+    pub(crate) fn build_path(&self, role: PeerRole) -> Result<CertPath, ChainRejection> {
         let options = VerifyOptions {
             roots: &self.roots,
-            role: PeerRole::Server,
-            algorithms: provider.signature_verification_algorithms.all,
+            role,
+            algorithms: crypto::provider().signature_verification_algorithms.all,
             crls: None,
         };
-        // Verify as of `not_before`: the validity period is checked separately.
-        let since_epoch = self.not_before.duration_since(SystemTime::UNIX_EPOCH);
-        let at = UnixTime::since_unix_epoch(since_epoch.ok()?);
-        path_validation::build(PeerChain::new(&self.key.cert)?, &options, at).ok()
+        let chain = PeerChain::new(&self.key.cert).ok_or(rustls::Error::NoCertificatesPresented)?;
+
+        // The validity period is checked separately. A backdated leaf may begin before its issuer does.
+        let starts = self
+            .key
+            .cert
+            .iter()
+            .flat_map(parse)
+            .map(|certificate| validity(&certificate).0);
+        let start = starts.fold(self.not_before, SystemTime::max);
+        let since_epoch = start
+            .duration_since(SystemTime::UNIX_EPOCH)
+            .unwrap_or_default();
+        Ok(path::build(
+            chain,
+            &options,
+            UnixTime::since_unix_epoch(since_epoch),
+        )?)
     }
 
     /// The SPIFFE ID in the leaf.
@@ -407,26 +425,6 @@ pub(crate) fn linkerd_id(
     };
     let agrees = uri_sans(certificate).all(|uri| uri == id.as_str());
     agrees.then_some(id)
-}
-
-/// The certificate's SANs; none if the extension is malformed.
-fn sans<'a>(certificate: &'a X509Certificate<'_>) -> impl Iterator<Item = &'a GeneralName<'a>> {
-    let san = certificate.subject_alternative_name().ok().flatten();
-    san.into_iter().flat_map(|san| &san.value.general_names)
-}
-
-pub(crate) fn uri_sans<'a>(certificate: &'a X509Certificate<'_>) -> impl Iterator<Item = &'a str> {
-    sans(certificate).filter_map(|name| match name {
-        GeneralName::URI(uri) => Some(*uri),
-        _ => None,
-    })
-}
-
-pub(crate) fn dns_sans<'a>(certificate: &'a X509Certificate<'_>) -> impl Iterator<Item = &'a str> {
-    sans(certificate).filter_map(|name| match name {
-        GeneralName::DNSName(name) => Some(*name),
-        _ => None,
-    })
 }
 
 /// Parses DER; the error is the parser's message.

@@ -5,7 +5,7 @@
 //!  Certificates ──CSR──► CaClient ──gRPC──► control plane
 //!      │  one task per identity: fetch, publish, sleep for half the lifetime, fetch ...
 //!      ▼
-//!  WorkloadCertificate ──► tls::server_config / tls::client_config ──► path_validation: roots and CRLs
+//!  WorkloadCertificate ──► tls::server_config / tls::client_config ──► validation: roots and CRLs
 //! ```
 //!
 //! Given SPIFFE IDs and a control plane address, the crate produces rustls configurations that authenticate peers by
@@ -28,15 +28,13 @@ pub use rotation::{
     FixedCertificates, Supervise,
 };
 
-mod chain_check;
-pub use chain_check::{ChainRejection, verify_chain};
-
 mod cert_path;
 mod crypto;
+pub mod der;
 mod directory;
 pub use directory::CertificateDirectory;
-mod path_validation;
 pub mod tls;
+pub mod validation;
 
 pub mod jwks;
 

@@ -28,12 +28,12 @@ use spiffe::{LinkerdDomain, RemoteTrustDomains, SpiffeId};
 
 pub use self::optional_client::{optional_client_auth, verify_client};
 pub use self::reason::handshake_reason;
-use crate::certificate::{linkerd_id, parse, sole_spiffe_id, uri_sans, validity};
+use crate::certificate::{linkerd_id, parse, sole_spiffe_id, validity};
 pub use crate::crypto::{
     CipherSuites, KeyExchange, ProviderInUse, describe_preferred, install_provider, provider,
     public_provider,
 };
-use crate::path_validation::{self, PeerChain, VerifyOptions};
+use crate::validation::path::{self, PeerChain, VerifyOptions};
 use crate::{PeerRole, PeerValidity, RevocationChecker, RevocationList, WorkloadCertificate};
 
 /// The mesh's only ALPN protocol.
@@ -173,22 +173,6 @@ pub fn peer_identity(certificates: &[CertificateDer<'_>]) -> Option<SpiffeId> {
     identity_in(certificates.first()?, None)
 }
 
-/// Whether a certificate has this URI SAN.
-pub fn matches_uri_san(certificate: &CertificateDer<'_>, uri: &str) -> bool {
-    parse(certificate).is_ok_and(|certificate| uri_sans(&certificate).any(|san| san == uri))
-}
-
-/// Whether a certificate has this DNS name. A wildcard is compared as text.
-pub fn has_dns_san(certificate: &CertificateDer<'_>, name: &str) -> bool {
-    use x509_parser::extensions::GeneralName::DNSName;
-
-    parse(certificate).is_ok_and(|certificate| {
-        let extension = certificate.subject_alternative_name().ok().flatten();
-        let mut names = extension.iter().flat_map(|sans| &sans.value.general_names);
-        names.any(|san| matches!(san, DNSName(san) if san.eq_ignore_ascii_case(name)))
-    })
-}
-
 /// The peer's identity after a completed handshake.
 ///
 /// Call this before trusting any data: it also rejects a peer that did not negotiate h2, which rustls allows when the
@@ -229,7 +213,7 @@ pub fn register_peer(
     let path = recent.or_else(|| {
         let verifier = ChainVerifier::new(certificate);
         let options = verifier.options(peer, None);
-        path_validation::build(PeerChain::new(chain)?, &options, UnixTime::now()).ok()
+        path::build(PeerChain::new(chain)?, &options, UnixTime::now()).ok()
     });
     revocation.register(peer, path).until(expiry)
 }
@@ -307,10 +291,10 @@ impl ChainVerifier {
 
     fn verify(&self, role: PeerRole, chain: PeerChain<'_>, now: UnixTime) -> Result<(), Error> {
         let Some(revocation) = &self.revocation else {
-            return path_validation::verify(chain, &self.options(role, None), now);
+            return path::verify(chain, &self.options(role, None), now);
         };
         let list = revocation.list();
-        let verified = path_validation::build(chain, &self.options(role, Some(&list)), now);
+        let verified = path::build(chain, &self.options(role, Some(&list)), now);
         if let Err(Error::InvalidCertificate(rustls::CertificateError::Revoked)) = verified {
             revocation.rejected(role);
         }

@@ -89,14 +89,11 @@ impl Secret {
 
     /// Whether the certificate names this host.
     pub(super) fn covers(&self, host: &str) -> bool {
-        self.summary.dns_names.iter().any(|name| covers(name, host))
+        self.summary
+            .dns_names
+            .iter()
+            .any(|name| identity::validation::dns_name_covers(name, host))
     }
-}
-
-/// Whether a certificate's DNS name is for this host. A wildcard matches one label (RFC 9525, section 6.3).
-pub(super) fn covers(name: &str, host: &str) -> bool {
-    let parent = host.split_once('.').map(|(_, parent)| parent);
-    name == host || (parent.is_some() && name.strip_prefix("*.") == parent)
 }
 
 impl PartialEq for Secret {
@@ -106,7 +103,7 @@ impl PartialEq for Secret {
 }
 
 /// Parses one or more PEM certificates.
-pub(super) fn parse_certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, &'static str> {
+fn parse_certificates(pem: &str) -> Result<Vec<CertificateDer<'static>>, &'static str> {
     let parsed: Result<Vec<_>, _> = CertificateDer::pem_slice_iter(pem.as_bytes()).collect();
     match parsed {
         Ok(certificates) if certificates.is_empty() => Err("no certificate found"),

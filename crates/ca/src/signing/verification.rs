@@ -51,7 +51,7 @@ impl Ca {
                 PeerRole::Server,
             ),
         ] {
-            identity::verify_chain(chain, self.root_bundle_pem(), role, at).map_err(|cause| {
+            identity::validation::verify_chain(chain, self.root_bundle_pem(), role, at).map_err(|cause| {
                 CaError::Unverifiable {
                     location: location.clone(),
                     certificate,

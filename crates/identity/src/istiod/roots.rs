@@ -7,14 +7,15 @@ use std::path::PathBuf;
 use std::sync::Arc;
 
 use rustls::client::danger::{HandshakeSignatureValid, ServerCertVerified, ServerCertVerifier};
-use rustls::client::{verify_server_cert_signed_by_trust_anchor, verify_server_name};
+use rustls::client::verify_server_name;
 use rustls::crypto::CryptoProvider;
 use rustls::pki_types::{CertificateDer, ServerName, UnixTime};
 use rustls::server::ParsedCertificate;
 use rustls::{DigitallySignedStruct, Error as RustlsError, RootCertStore, SignatureScheme};
 
 use super::ControlPlaneError;
-use crate::tls;
+use crate::validation::path::{self, PeerChain, VerifyOptions};
+use crate::{PeerRole, tls};
 
 /// Locations of the system root bundle in common Linux distributions.
 const SYSTEM_BUNDLES: [&str; 5] = [
@@ -81,14 +82,19 @@ impl ServerCertVerifier for HostVerifier {
         _ocsp_response: &[u8],
         now: UnixTime,
     ) -> Result<ServerCertVerified, RustlsError> {
-        let certificate = ParsedCertificate::try_from(end_entity)?;
-        verify_server_cert_signed_by_trust_anchor(
-            &certificate,
-            &self.roots,
+        let chain = PeerChain {
+            leaf: end_entity,
             intermediates,
-            now,
-            self.provider.signature_verification_algorithms.all,
-        )?;
+        };
+        let options = VerifyOptions {
+            roots: &self.roots,
+            role: PeerRole::Server,
+            algorithms: self.provider.signature_verification_algorithms.all,
+            crls: None,
+        };
+        path::verify(chain, &options, now)?;
+
+        let certificate = ParsedCertificate::try_from(end_entity)?;
         verify_server_name(&certificate, server_name).or_else(|error| match &self.alt_name {
             Some(alt_name) => verify_server_name(&certificate, alt_name),
             None => Err(error),

@@ -7,8 +7,8 @@ use proptest::prelude::*;
 use rustls::pki_types::UnixTime;
 use spiffe::SpiffeId;
 
-use crate::path_validation::{self, PeerChain, VerifyOptions};
 use crate::testing::{TestCa, serial};
+use crate::validation::path::{self, PeerChain, VerifyOptions};
 use crate::{PeerRole, RevocationList, WorkloadCertificate, tls};
 
 fn web() -> SpiffeId {
@@ -130,7 +130,7 @@ fn a_certificate_with_an_unrevoked_alternative_path_is_accepted() {
             algorithms: provider.signature_verification_algorithms.all,
             crls: Some(&list),
         };
-        path_validation::verify(PeerChain::new(chain).unwrap(), &options, UnixTime::now())
+        path::verify(PeerChain::new(chain).unwrap(), &options, UnixTime::now())
     };
     assert_eq!(
         verify(leaf.roots()),
@@ -157,7 +157,7 @@ fn expiry_is_checked_against_the_given_time() {
     };
     let at = |time: SystemTime| {
         let since = time.duration_since(SystemTime::UNIX_EPOCH).unwrap();
-        path_validation::verify(
+        path::verify(
             PeerChain::new(&leaf.certified_key().cert).unwrap(),
             &options,
             UnixTime::since_unix_epoch(since),

@@ -15,7 +15,8 @@ pub use super::optional_client::Presence;
 use super::optional_client::{KeyPossession, verify_chain};
 use super::{TlsError, build_client_config, build_server_config, identity_in};
 use crate::WorkloadCertificate;
-use crate::certificate::{dns_sans, parse, uri_sans};
+use crate::certificate::parse;
+use crate::validation::{dns_sans, uri_sans};
 
 /// The ALPN protocol of a connection that starts with Linkerd's transport header.
 pub const ALPN_TRANSPORT: &[u8] = b"transport.l5d.io/v1";

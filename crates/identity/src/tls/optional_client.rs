@@ -17,7 +17,7 @@ use spiffe::SpiffeId;
 
 use super::{peer_identity, provider};
 use crate::cert_path::CertPath;
-use crate::path_validation::{self, PeerChain, VerifyOptions};
+use crate::validation::path::{self, PeerChain, VerifyOptions};
 use crate::{PeerRole, PeerValidity, RevocationChecker, RevocationList};
 
 /// Requests a client certificate, and accepts any or none.
@@ -63,7 +63,7 @@ pub(super) fn verify_chain(
         algorithms: provider().signature_verification_algorithms.all,
         crls,
     };
-    path_validation::build(chain, &options, now)
+    path::build(chain, &options, now)
 }
 
 type ChainCheck = Box<dyn Fn(PeerChain<'_>, UnixTime) -> Result<(), Error> + Send + Sync>;

@@ -6,3 +6,4 @@ mod istiod;
 mod revocation;
 mod rotation;
 mod tls;
+mod validation;

@@ -3,7 +3,8 @@
 
 use std::sync::Arc;
 
-use identity::tls::{matches_uri_san, peer_identity, register_peer};
+use identity::tls::{peer_identity, register_peer};
+use identity::validation::has_uri_san;
 use identity::{PeerRole, PeerValidity, WorkloadCertificate};
 use proto::waypoint::ServerTls;
 use proto::waypoint::listener::Kind;
@@ -61,7 +62,7 @@ impl MeshTermination {
             && !self
                 .identities
                 .iter()
-                .any(|identity| matches_uri_san(leaf, identity))
+                .any(|identity| has_uri_san(leaf, identity))
         {
             return None;
         }

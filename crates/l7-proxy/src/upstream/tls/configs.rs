@@ -11,17 +11,17 @@ use std::sync::{Arc, LazyLock};
 use std::time::{Duration, Instant};
 
 use aws_lc_rs::digest::{Context, SHA256};
+use identity::validation::ExternalTrust;
 use l7_rules::traffic::tls::{CaSource, ClientCertFiles, TlsSettings};
 use parking_lot::Mutex;
 use rustls::pki_types::pem::PemObject as _;
-use rustls::pki_types::{CertificateDer, PrivateKeyDer};
+use rustls::pki_types::{CertificateDer, CertificateRevocationListDer, PrivateKeyDer};
 use rustls::sign::{CertifiedKey, SingleCertAndKey};
 use rustls::{ClientConfig, RootCertStore};
 use zeroize::Zeroizing;
 
 use super::verifier::{AnyServer, SanVerifier};
 use crate::client_key::certified_key;
-use crate::revoked::RevokedCertificates;
 
 /// How long a loaded configuration and a load failure are cached.
 const CACHE_TTL: Duration = Duration::from_secs(30);
@@ -156,18 +156,12 @@ fn read_authorities(path: &str) -> Result<Vec<u8>, String> {
     };
 
     let lists = read_file(&path)?;
-    if !lists.is_empty() && parse_revoked(&lists)?.is_empty() {
+    if !lists.is_empty() && CertificateRevocationListDer::from_pem_slice(&lists).is_err() {
         return Err(format!("file {path}: no revocation list in PEM found"));
     }
     pem.push(b'\n');
     pem.extend(lists);
     Ok(pem)
-}
-
-/// Discards the parser's error, which may quote the input.
-fn parse_revoked(pem: &[u8]) -> Result<RevokedCertificates, String> {
-    RevokedCertificates::parse(&String::from_utf8_lossy(pem))
-        .map_err(|_| "the revocation list of its CA is invalid".to_owned())
 }
 
 /// Reads a small regular file. Rejects FIFOs and devices, which could block or never end.
@@ -194,10 +188,13 @@ fn read_file(path: &str) -> Result<Vec<u8>, String> {
 
 fn build(tls: &TlsSettings, contents: &FileContents) -> Result<ClientConfig, String> {
     let provider = identity::tls::public_provider();
-    let (roots, ca_certs) = match (&tls.ca, &contents.ca) {
-        (CaSource::File(path), Some(pem)) => parse_roots(&format!("file {path}"), pem)?,
-        (CaSource::Inline(pem), _) => parse_roots("inline CA certificates", pem.as_bytes())?,
-        _ => (system_roots(), Vec::new()),
+    let trust = match (&tls.ca, &contents.ca) {
+        (CaSource::File(path), Some(pem)) => {
+            ExternalTrust::from_pem(pem).map_err(|error| format!("file {path}: {error}"))?
+        }
+        (CaSource::Inline(pem), _) => ExternalTrust::from_pem(pem.as_bytes())
+            .map_err(|error| format!("inline CA certificates: {error}"))?,
+        _ => ExternalTrust::public(system_roots()),
     };
     let builder = ClientConfig::builder_with_provider(Arc::clone(&provider))
         .with_safe_default_protocol_versions()
@@ -207,15 +204,12 @@ fn build(tls: &TlsSettings, contents: &FileContents) -> Result<ClientConfig, Str
         builder
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))
-    } else if tls.names.is_empty() && ca_certs.is_empty() {
-        builder.with_root_certificates(roots)
     } else {
-        let revoked = match &tls.ca {
-            CaSource::Inline(pem) => parse_revoked(pem.as_bytes())?,
-            _ => parse_revoked(contents.ca.as_deref().unwrap_or_default())?,
+        let verifier = SanVerifier {
+            trust,
+            names: Arc::clone(&tls.names),
+            algorithms: provider.signature_verification_algorithms,
         };
-        let verifier =
-            SanVerifier::new(roots, ca_certs, revoked, Arc::clone(&tls.names), provider)?;
         builder
             .dangerous()
             .with_custom_certificate_verifier(Arc::new(verifier))
@@ -228,20 +222,6 @@ fn build(tls: &TlsSettings, contents: &FileContents) -> Result<ClientConfig, Str
         }
         _ => builder.with_no_client_auth(),
     })
-}
-
-/// Parses CA certificates. Returns the root store and the certificates in it.
-fn parse_roots(
-    origin: &str,
-    pem: &[u8],
-) -> Result<(Arc<RootCertStore>, Vec<CertificateDer<'static>>), String> {
-    let mut roots = RootCertStore::empty();
-    let certificates = parse_certificates(origin, pem)?;
-    for certificate in &certificates {
-        let added = roots.add(certificate.clone());
-        added.map_err(|error| format!("{origin}: {error}"))?;
-    }
-    Ok((roots.into(), certificates))
 }
 
 /// Parses one or more PEM certificates.

@@ -6,26 +6,24 @@
 
 use std::collections::{HashMap, HashSet};
 
+use rustls::CertificateError;
 use rustls::pki_types::pem::PemObject as _;
 use rustls::pki_types::{CertificateDer, CertificateRevocationListDer};
 use x509_parser::prelude::{X509Certificate, X509Name};
 
-use crate::legacy_chain::{Chain, parse};
+use super::path::{PeerChain, parse};
 
 /// Serial numbers, by [`issuer_key`].
 #[derive(Debug, Default)]
-pub struct RevokedCertificates(HashMap<String, HashSet<Vec<u8>>>);
+pub(super) struct RevokedCertificates(HashMap<String, HashSet<Vec<u8>>>);
 
 impl RevokedCertificates {
-    /// Reads the lists of a PEM text, and skips its other blocks.
-    ///
-    /// # Errors
-    /// A list is invalid.
-    pub fn parse(pem: &str) -> Result<Self, String> {
+    /// Reads the lists of a PEM text, and skips its other blocks. `None` if a list is invalid.
+    pub(super) fn parse(pem: &[u8]) -> Option<Self> {
         let mut revoked = Self::default();
-        for der in CertificateRevocationListDer::pem_slice_iter(pem.as_bytes()) {
-            let der = der.map_err(|error| error.to_string())?;
-            let (_, list) = x509_parser::parse_x509_crl(&der).map_err(|error| error.to_string())?;
+        for der in CertificateRevocationListDer::pem_slice_iter(pem) {
+            let der = der.ok()?;
+            let (_, list) = x509_parser::parse_x509_crl(&der).ok()?;
             let serials = list
                 .iter_revoked_certificates()
                 .map(|entry| entry.serial().to_bytes_be());
@@ -35,23 +33,30 @@ impl RevokedCertificates {
                 .or_default()
                 .extend(serials);
         }
-        Ok(revoked)
-    }
-
-    pub fn is_empty(&self) -> bool {
-        self.0.is_empty()
+        Some(revoked)
     }
 
     /// Whether a list names a presented certificate, or a configured CA that has issued one. A peer need not send that CA.
-    pub fn revokes(&self, chain: &Chain<'_>, authorities: &[CertificateDer<'_>]) -> bool {
-        let presented = || std::iter::once(&chain.leaf).chain(&chain.intermediates);
+    pub(super) fn revokes(
+        &self,
+        chain: PeerChain<'_>,
+        authorities: &[CertificateDer<'_>],
+    ) -> Result<bool, CertificateError> {
+        if self.0.is_empty() {
+            return Ok(false);
+        }
+
+        let presented = std::iter::once(chain.leaf).chain(chain.intermediates);
+        let presented = presented.map(parse).collect::<Result<Vec<_>, _>>()?;
         let mut issuers = authorities.iter().flat_map(parse).filter(|authority| {
-            presented()
+            presented
+                .iter()
                 .any(|certificate| certificate.issuer().as_raw() == authority.subject().as_raw())
         });
-        !self.is_empty()
-            && (presented().any(|certificate| self.contains(certificate))
-                || issuers.any(|authority| self.contains(&authority)))
+        Ok(presented
+            .iter()
+            .any(|certificate| self.contains(certificate))
+            || issuers.any(|authority| self.contains(&authority)))
     }
 
     fn contains(&self, certificate: &X509Certificate<'_>) -> bool {

@@ -9,6 +9,7 @@ use std::sync::Arc;
 use rustls::pki_types::{CertificateDer, SignatureVerificationAlgorithm, UnixTime};
 use rustls::{CertificateError, OtherError, RootCertStore};
 use webpki::{EndEntityCert, KeyUsage};
+use x509_parser::prelude::X509Certificate;
 
 use crate::cert_path::{CertPath, Issuer, PathEntry};
 use crate::revocation::{PeerRole, RevocationList};
@@ -36,7 +37,7 @@ pub(crate) struct VerifyOptions<'a> {
     pub(crate) roots: &'a RootCertStore,
     /// The peer's role, which selects the required extended key usage.
     pub(crate) role: PeerRole,
-    pub(crate) algorithms: &'a [&'static dyn SignatureVerificationAlgorithm],
+    pub(crate) algorithms: &'a [&'a dyn SignatureVerificationAlgorithm],
     pub(crate) crls: Option<&'a RevocationList>,
 }
 
@@ -49,7 +50,7 @@ pub(crate) fn verify(
     options: &VerifyOptions<'_>,
     now: UnixTime,
 ) -> Result<(), rustls::Error> {
-    verify_with(chain, options, now, |_| ())
+    verify_with(chain, options, now, &|_| Ok(()), |_| ())
 }
 
 /// Like [`verify`], but returns the path.
@@ -58,13 +59,15 @@ pub(crate) fn build(
     options: &VerifyOptions<'_>,
     now: UnixTime,
 ) -> Result<CertPath, rustls::Error> {
-    verify_with(chain, options, now, to_cert_path)
+    verify_with(chain, options, now, &|_| Ok(()), to_cert_path)
 }
 
-fn verify_with<P>(
+/// `check` may refuse a path that webpki accepts. The search then continues.
+pub(super) fn verify_with<P>(
     chain: PeerChain<'_>,
     options: &VerifyOptions<'_>,
     now: UnixTime,
+    check: &dyn Fn(&webpki::VerifiedPath<'_>) -> Result<(), webpki::Error>,
     extract: impl FnOnce(&webpki::VerifiedPath<'_>) -> P,
 ) -> Result<P, rustls::Error> {
     let leaf = EndEntityCert::try_from(chain.leaf).map_err(to_rustls_error)?;
@@ -72,7 +75,8 @@ fn verify_with<P>(
         PeerRole::Client => KeyUsage::client_auth(),
         PeerRole::Server => KeyUsage::server_auth(),
     };
-    let check_revocation = |path: &webpki::VerifiedPath<'_>| -> Result<(), webpki::Error> {
+    let check_path = |path: &webpki::VerifiedPath<'_>| -> Result<(), webpki::Error> {
+        check(path)?;
         let Some(list) = options.crls.filter(|list| !list.is_empty()) else {
             return Ok(());
         };
@@ -89,10 +93,21 @@ fn verify_with<P>(
             now,
             usage,
             None,
-            Some(&check_revocation),
+            Some(&check_path),
         )
         .map_err(to_rustls_error)?;
     Ok(extract(&path))
+}
+
+/// # Errors
+/// It is not exactly one certificate.
+pub(super) fn parse<'a>(
+    der: &'a CertificateDer<'_>,
+) -> Result<X509Certificate<'a>, CertificateError> {
+    match x509_parser::parse_x509_certificate(der) {
+        Ok(([], certificate)) => Ok(certificate),
+        Ok(_) | Err(_) => Err(CertificateError::BadEncoding),
+    }
 }
 
 fn to_cert_path(path: &webpki::VerifiedPath<'_>) -> CertPath {
@@ -116,7 +131,7 @@ fn to_cert_path(path: &webpki::VerifiedPath<'_>) -> CertPath {
 }
 
 /// Converts a webpki error to the rustls equivalent, so that client and server log the same text.
-fn to_rustls_error(error: webpki::Error) -> rustls::Error {
+pub(super) fn to_rustls_error(error: webpki::Error) -> rustls::Error {
     use webpki::Error as E;
     let reason = match error {
         E::BadDer | E::BadDerTime | E::TrailingData(_) => CertificateError::BadEncoding,
@@ -127,6 +142,7 @@ fn to_rustls_error(error: webpki::Error) -> rustls::Error {
         E::InvalidCertValidity => CertificateError::Expired,
         E::InvalidSignatureForPublicKey => CertificateError::BadSignature,
         E::UnknownIssuer => CertificateError::UnknownIssuer,
+        E::RequiredEkuNotFoundContext(_) => CertificateError::InvalidPurpose,
         E::CertRevoked => CertificateError::Revoked,
         other => CertificateError::Other(OtherError(Arc::new(other))),
     };
