@@ -13,6 +13,7 @@ pub(crate) mod chain;
 mod csr;
 #[doc(hidden)]
 pub mod fuzzing;
+mod issuer;
 mod linkerd;
 pub(crate) mod material;
 pub(crate) mod serving;
@@ -20,25 +21,25 @@ pub(crate) mod store;
 mod verification;
 
 use std::collections::BTreeSet;
-use std::net::IpAddr;
 use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use aws_lc_rs::{aead, hkdf};
 use rcgen::{
-    CertificateParams, DistinguishedName, ExtendedKeyUsagePurpose, IsCa, Issuer, KeyPair,
-    KeyUsagePurpose, PublicKeyData, SanType, SerialNumber, SignatureAlgorithm, SigningKey,
+    CertificateParams, DistinguishedName, ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose,
+    PublicKeyData, SanType, SerialNumber,
 };
-use rustls_pki_types::PrivatePkcs8KeyDer;
+use rustls_pki_types::{CertificateDer, PrivatePkcs8KeyDer};
 use spiffe::{LinkerdDomain, SpiffeId, TrustDomain};
 use time::OffsetDateTime;
 use tonic::Code;
-use zeroize::Zeroize;
+use zeroize::Zeroizing;
 
 use self::chain::CertChain;
+use self::issuer::Issuer;
 pub use self::linkerd::{SidecarCertificate, SidecarRequest};
-pub use self::material::{CaLocation, CaMaterial};
+pub use self::material::{CaLocation, CaMaterial, PLUGGED_IN_SECRET};
 pub use self::serving::{ServingCertificate, ServingName};
 pub use self::store::open_or_create;
 pub use self::verification::IssuedNames;
@@ -208,31 +209,6 @@ impl SignError {
     }
 }
 
-/// A private key that is zeroized on drop.
-struct SecretKey(KeyPair);
-
-impl Drop for SecretKey {
-    fn drop(&mut self) {
-        self.0.zeroize();
-    }
-}
-
-impl PublicKeyData for SecretKey {
-    fn der_bytes(&self) -> &[u8] {
-        self.0.der_bytes()
-    }
-
-    fn algorithm(&self) -> &'static SignatureAlgorithm {
-        PublicKeyData::algorithm(&self.0)
-    }
-}
-
-impl SigningKey for SecretKey {
-    fn sign(&self, message: &[u8]) -> Result<Vec<u8>, rcgen::Error> {
-        self.0.sign(message)
-    }
-}
-
 /// Signs certificates. Clones share the key.
 #[derive(Clone)]
 pub struct Ca {
@@ -243,7 +219,7 @@ pub struct Ca {
 
 /// The signing key, and the chain from its certificate to a root.
 pub(crate) struct SigningChain {
-    issuer: Issuer<'static, SecretKey>,
+    issuer: Issuer,
     pub(crate) chain: CertChain,
 }
 
@@ -285,7 +261,7 @@ impl std::fmt::Debug for Ca {
 impl Ca {
     /// A key for `purpose` that all replicas with this signing key share, and no one else has (HKDF, RFC 5869).
     pub fn derive_key(&self, purpose: &str) -> aead::UnboundKey {
-        let secret = self.signing.issuer.key().0.serialized_der();
+        let secret = self.signing.issuer.key().serialized_der();
         let extracted = hkdf::Salt::new(hkdf::HKDF_SHA256, b"culvert").extract(secret);
         let info = [purpose.as_bytes()];
         let key = extracted.expand(&info, &aead::AES_256_GCM);
@@ -317,21 +293,12 @@ impl Ca {
 
     /// As [`Self::from_directory`], without checking the validity period.
     pub fn load(material: &CaMaterial, lifetimes: CertLifetimes) -> Result<Self, CaError> {
-        let (chain, key) = chain::load(material)?;
-        let location = chain.path.clone();
-        let invalid = |error: rcgen::Error| CaError::InvalidFile {
-            location: location.clone(),
-            reason: error.to_string(),
-        };
-        let issuer = Issuer::from_ca_cert_der(&chain.signer, SecretKey(key)).map_err(invalid)?;
-        let bundle = RootBundle::new(chain.roots.clone());
-        let ca = Self {
+        let (chain, issuer) = chain::load(material)?;
+        Ok(Self {
+            bundle: RootBundle::new(chain.roots.clone()),
             signing: Arc::new(SigningChain { issuer, chain }),
-            bundle,
             lifetimes,
-        };
-        ca.self_test()?;
-        Ok(ca)
+        })
     }
 
     /// The same signer with another root bundle.
@@ -398,7 +365,7 @@ impl Ca {
         let key = csr::public_key(csr_pem)?;
         let names = workload_names(identity, linkerd)?;
         let leaf = self.issue(&key, names, WORKLOAD_USAGES.into(), ttl, now)?;
-        let mut pems = vec![leaf.pem()];
+        let mut pems = vec![chain::pem(&leaf)];
         pems.extend(self.signing.chain.intermediates_pem.iter().cloned());
         pems.push(self.bundle.pem.clone());
         Ok((pems, self.not_after().min(now + ttl)))
@@ -414,7 +381,7 @@ impl Ca {
         let (names, ttl) = (vec![dns_name(name)?], self.lifetimes.default);
         let leaf = self.issue(&request.key, names, WORKLOAD_USAGES.into(), ttl, now)?;
         Ok(SidecarCertificate {
-            leaf: leaf.der().clone(),
+            leaf,
             intermediates: self.signing.chain.intermediates.clone(),
             not_after: self.not_after().min(now + ttl),
         })
@@ -434,15 +401,15 @@ impl Ca {
         }
         let signing_error = |error: rcgen::Error| SignError::Signing(error.to_string());
         let names = serving_names(names)?;
-        let key = SecretKey(KeyPair::generate().map_err(signing_error)?);
+        let key = Zeroizing::new(KeyPair::generate().map_err(signing_error)?);
         let usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-        let leaf = self.issue(&key, names, usages, SERVING_TTL, now)?;
-        let mut chain = vec![leaf.der().clone()];
+        let leaf = self.issue(&*key, names, usages, SERVING_TTL, now)?;
+        let mut chain = vec![leaf];
         chain.extend(self.signing.chain.intermediates.iter().cloned());
         let lifetime = SERVING_TTL.min(self.not_after().duration_since(now).unwrap_or_default());
         Ok(ServingCertificate {
             chain,
-            key: PrivatePkcs8KeyDer::from(key.0.serialized_der().to_vec()).into(),
+            key: PrivatePkcs8KeyDer::from(key.serialized_der().to_vec()).into(),
             renew_at: now + lifetime / 2,
         })
     }
@@ -465,7 +432,7 @@ impl Ca {
         usages: Vec<ExtendedKeyUsagePurpose>,
         ttl: Duration,
         now: SystemTime,
-    ) -> Result<rcgen::Certificate, SignError> {
+    ) -> Result<CertificateDer<'static>, SignError> {
         match self.check_validity(now) {
             Ok(()) => {}
             Err(CaError::NotYetValid { not_before, .. }) => {
@@ -473,21 +440,10 @@ impl Ca {
             }
             Err(_) => return Err(SignError::SignerExpired(self.signing.chain.not_after())),
         }
-        let not_after = OffsetDateTime::from(now + ttl).min(self.signing.chain.not_after());
-        self.leaf(key, names, usages, ((now - CLOCK_SKEW).into(), not_after))
-            .map_err(|error| SignError::Signing(error.to_string()))
-    }
 
-    fn leaf(
-        &self,
-        key: &impl PublicKeyData,
-        names: Vec<SanType>,
-        usages: Vec<ExtendedKeyUsagePurpose>,
-        (not_before, not_after): (OffsetDateTime, OffsetDateTime),
-    ) -> Result<rcgen::Certificate, rcgen::Error> {
         let mut params = CertificateParams::default();
-        params.not_before = not_before;
-        params.not_after = not_after;
+        params.not_before = (now - CLOCK_SKEW).into();
+        params.not_after = OffsetDateTime::from(now + ttl).min(self.signing.chain.not_after());
         params.serial_number = Some(serial());
         params.subject_alt_names = names;
         // With an empty subject the SAN is the only name, and is marked critical (RFC 5280 §4.2.1.6).
@@ -499,28 +455,10 @@ impl Ca {
         ];
         params.extended_key_usages = usages;
         params.use_authority_key_identifier_extension = true;
-        params.signed_by(key, &self.signing.issuer)
-    }
-
-    /// Issues one certificate and verifies it against the CA's signing certificate, to fail at load time rather than in
-    /// every handshake.
-    fn self_test(&self) -> Result<(), CaError> {
-        let SigningChain { issuer, chain } = &*self.signing;
-        let fail = |reason: String| CaError::SelfTest {
-            location: chain.path.clone(),
-            reason,
-        };
-        let probe = vec![SanType::IpAddress(IpAddr::from([127, 0, 0, 1]))];
-        let not_after = chain.not_after();
-        let leaf = self
-            .leaf(
-                issuer.key(),
-                probe,
-                Vec::new(),
-                (not_after - DAY, not_after),
-            )
-            .map_err(|error| fail(error.to_string()))?;
-        chain::check_issued(leaf.der(), &chain.signer).map_err(fail)
+        self.signing
+            .issuer
+            .sign(&params, key)
+            .map_err(|error| SignError::Signing(error.to_string()))
     }
 }
 
@@ -555,5 +493,7 @@ fn serial() -> SerialNumber {
     SerialNumber::from_slice(&rand::random::<[u8; 16]>())
 }
 
+#[cfg(test)]
+mod company_tests;
 #[cfg(test)]
 mod tests;

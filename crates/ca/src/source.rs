@@ -10,7 +10,6 @@
 
 mod linkerd;
 
-use std::collections::BTreeMap;
 use std::path::PathBuf;
 use std::time::{Duration, SystemTime};
 
@@ -24,17 +23,11 @@ use tokio::sync::mpsc;
 
 use self::linkerd::IssuerReader;
 pub use self::linkerd::LinkerdObjects;
-use crate::signing::material::{CRL_FILE, CaMaterial};
+use crate::signing::material::{CRL_FILE, CaMaterial, PLUGGED_IN_SECRET, SELF_SIGNED_SECRET};
 use crate::signing::{CaError, chain, store};
 
 /// The field manager of the Secret that the CA creates.
 const FIELD_MANAGER: &str = "istiod-lite";
-/// The Secret of a plugged-in CA (Istio page "Plug in CA Certificates").
-const PLUGGED_IN_SECRET: &str = "cacerts";
-/// The Secret of the self-signed root, as in Istio.
-const SELF_SIGNED_SECRET: &str = "istio-ca-secret";
-/// The key that marks a self-signed root that Istio was configured to store in `cacerts`.
-const GENERATED_KEY: &str = "istio-generated";
 
 /// A source of CA material that reports changes.
 #[derive(Debug)]
@@ -194,13 +187,11 @@ impl SecretPoller {
             return None;
         }
         self.last_seen = current;
-        let generated = |data: &BTreeMap<String, _>| data.contains_key(GENERATED_KEY);
-        let self_signed = name == SELF_SIGNED_SECRET || secret.data.as_ref().is_some_and(generated);
-        let material = CaMaterial::from_secret(&self.namespace, name, secret);
-        Some(Ok(match self_signed {
-            true => material.or_self_signed(),
-            false => material,
-        }))
+        Some(Ok(CaMaterial::from_ca_secret(
+            &self.namespace,
+            name,
+            secret,
+        )))
     }
 
     async fn get(&self) -> Result<Option<VersionedSecret>, CaError> {

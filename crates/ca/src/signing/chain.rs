@@ -5,14 +5,17 @@ use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
 use cluster::kinds::linkerd;
+use identity::validation::is_issued_by;
 use rcgen::{KeyPair, PublicKeyData};
 use rustls_pki_types::pem::PemObject;
 use rustls_pki_types::{CertificateDer, PrivateKeyDer};
 use time::OffsetDateTime;
 use x509_parser::certificate::X509Certificate;
 use x509_parser::prelude::FromDer;
+use zeroize::Zeroizing;
 
 use super::CaError;
+use super::issuer::Issuer;
 use super::material::{CaLocation, CaMaterial};
 use crate::rotation::{RootCert, TrustAnchor};
 
@@ -157,7 +160,7 @@ pub(crate) fn files(directory: &Path) -> Vec<PathBuf> {
 }
 
 /// Parses and validates everything except the validity periods.
-pub(crate) fn load(material: &CaMaterial) -> Result<(CertChain, KeyPair), CaError> {
+pub(crate) fn load(material: &CaMaterial) -> Result<(CertChain, Issuer), CaError> {
     let present = |name: &str| material.file(name).is_some();
     let names = FileNames::of(material);
     if let Some(missing) = names.all().find(|name| !present(name)) {
@@ -184,7 +187,15 @@ pub(crate) fn load(material: &CaMaterial) -> Result<(CertChain, KeyPair), CaErro
             certificate: signing.location,
         });
     }
-    Ok((chain, key))
+    let issuer = Issuer::new(&signer, key);
+    Ok((chain, issuer))
+}
+
+/// Starts each PEM block on a line of its own. It may follow a byte order mark, or a file that had no final newline.
+fn pem_text(material: &CaMaterial, name: &str) -> Zeroizing<String> {
+    let text = String::from_utf8_lossy(material.file(name).unwrap_or_default());
+    let blocks = Vec::from_iter(text.split("-----BEGIN "));
+    Zeroizing::new(blocks.join("\n-----BEGIN "))
 }
 
 fn read_certificates(material: &CaMaterial, name: &str) -> Result<PemCertificates, CaError> {
@@ -193,12 +204,11 @@ fn read_certificates(material: &CaMaterial, name: &str) -> Result<PemCertificate
         location: location.clone(),
         reason,
     };
-    let certificates: Vec<_> =
-        CertificateDer::pem_slice_iter(material.file(name).unwrap_or_default())
-            .collect::<Result<_, _>>()
-            .map_err(|error| invalid(format!("not valid PEM: {error}")))?;
+    let certificates: Vec<_> = CertificateDer::pem_slice_iter(pem_text(material, name).as_bytes())
+        .collect::<Result<_, _>>()
+        .map_err(|error| invalid(format!("not valid PEM: {error}")))?;
     if certificates.is_empty() {
-        return Err(invalid("contains no certificate".to_owned()));
+        return Err(invalid("contains no certificate in PEM. Convert DER with `openssl x509 -inform der`, and PKCS #7 with `openssl pkcs7 -print_certs`".to_owned()));
     }
     Ok(PemCertificates {
         location,
@@ -211,7 +221,13 @@ fn read_key(material: &CaMaterial, name: &str) -> Result<KeyPair, CaError> {
         location: material.location.describe(name),
         reason,
     };
-    let key = PrivateKeyDer::from_pem_slice(material.file(name).unwrap_or_default())
+    let text = pem_text(material, name);
+    if text.contains("ENCRYPTED PRIVATE KEY") || text.contains("4,ENCRYPTED") {
+        return Err(invalid(
+            "the key is encrypted. Decrypt it with `openssl pkey`".to_owned(),
+        ));
+    }
+    let key = PrivateKeyDer::from_pem_slice(text.as_bytes())
         .map_err(|error| invalid(format!("not a private key in PEM: {error}")))?;
     KeyPair::try_from(&key)
         .map_err(|error| invalid(format!("not a supported signing key: {error}")))
@@ -267,16 +283,21 @@ fn build(
             )
         };
         // Skip certificates that are already in the chain, to avoid a cycle.
-        let next = issuers()
-            .filter(|(issuer, _)| !intermediates.contains(issuer))
-            .find(|(issuer, location)| {
-                parse(location, issuer).is_ok_and(|issuer| {
-                    issuer.subject().as_raw() == certificate.issuer().as_raw()
-                        && certificate
-                            .verify_signature(Some(issuer.public_key()))
-                            .is_ok()
-                })
-            });
+        let mut next = None;
+        for candidate in issuers().filter(|(issuer, _)| !intermediates.contains(issuer)) {
+            let is_issuer =
+                is_issued_by(&current, candidate.0).map_err(|cause| CaError::InvalidFile {
+                    location: location.clone(),
+                    reason: format!(
+                        "proxies would reject {:?}: {cause}",
+                        certificate.subject().to_string()
+                    ),
+                })?;
+            if is_issuer {
+                next = Some(candidate);
+                break;
+            }
+        }
         let Some((issuer, issuer_location)) = next else {
             return Err(CaError::InvalidFile {
                 reason: format!(
@@ -337,23 +358,6 @@ fn check_ca(location: &str, certificate: &X509Certificate<'_>) -> Result<CertVal
         not_before: certificate.validity().not_before.to_datetime(),
         not_after: certificate.validity().not_after.to_datetime(),
     })
-}
-
-/// Checks that a verifier would accept `signer` as the issuer of `leaf`.
-pub(crate) fn check_issued(
-    leaf: &CertificateDer<'_>,
-    signer: &CertificateDer<'_>,
-) -> Result<(), String> {
-    let parse = |certificate| parse("", certificate).map_err(|error| error.to_string());
-    let (leaf, signer) = (parse(leaf)?, parse(signer)?);
-    if leaf.issuer().as_raw() != signer.subject().as_raw() {
-        return Err(format!(
-            "its subject {:?} cannot be re-encoded byte for byte as the issuer name",
-            signer.subject().to_string()
-        ));
-    }
-    leaf.verify_signature(Some(signer.public_key()))
-        .map_err(|error| error.to_string())
 }
 
 /// Encodes a certificate as PEM (RFC 7468).

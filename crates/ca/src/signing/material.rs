@@ -16,6 +16,12 @@ use super::{CaError, chain};
 const MAX_FILE_BYTES: u64 = 1 << 20;
 /// The file or Secret key of the revocation lists, as in Istio.
 pub const CRL_FILE: &str = "ca-crl.pem";
+/// The Secret of a plugged-in CA (Istio page "Plug in CA Certificates").
+pub const PLUGGED_IN_SECRET: &str = "cacerts";
+/// The Secret of the self-signed root, as in Istio.
+pub(crate) const SELF_SIGNED_SECRET: &str = "istio-ca-secret";
+/// The key that marks a self-signed root that Istio was configured to store in `cacerts`.
+const GENERATED_KEY: &str = "istio-generated";
 
 /// Where a CA's material is stored.
 #[derive(Clone, Debug, PartialEq, Eq)]
@@ -110,6 +116,20 @@ impl CaMaterial {
             },
             files: files.filter(|(_, bytes)| !bytes.is_empty()).collect(),
             crl_error: None,
+        }
+    }
+
+    /// As [`Self::from_secret`], and completes a self-signed root as Istio stores it.
+    pub fn from_ca_secret(namespace: &str, name: &str, secret: Secret) -> Self {
+        let is_generated = secret
+            .data
+            .as_ref()
+            .is_some_and(|data| data.contains_key(GENERATED_KEY));
+        let material = Self::from_secret(namespace, name, secret);
+        if is_generated || name == SELF_SIGNED_SECRET {
+            material.or_self_signed()
+        } else {
+            material
         }
     }
 

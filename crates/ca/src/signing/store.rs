@@ -26,7 +26,7 @@ use rcgen::{
 use spiffe::TrustDomain;
 use zeroize::Zeroizing;
 
-use super::{CLOCK_SKEW, CaError, SecretKey, serial};
+use super::{CLOCK_SKEW, CaError, serial};
 
 const CA_LIFETIME: Duration = Duration::from_secs(3650 * 24 * 60 * 60);
 
@@ -105,17 +105,17 @@ fn sync(directory: &Path) -> io::Result<()> {
 type NamedFile = (&'static str, u32, Zeroizing<String>);
 
 fn generate(trust_domain: &TrustDomain, now: SystemTime) -> Result<[NamedFile; 5], rcgen::Error> {
-    let root_key = SecretKey(KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384)?);
+    let root_key = Zeroizing::new(KeyPair::generate_for(&PKCS_ECDSA_P384_SHA384)?);
     let unconstrained = BasicConstraints::Unconstrained;
     let root_params = params(trust_domain, "Root CA", unconstrained, now);
-    let root = root_params.self_signed(&root_key)?;
+    let root = root_params.self_signed(&*root_key)?;
 
-    let key = SecretKey(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?);
+    let key = Zeroizing::new(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?);
     let leaves_only = BasicConstraints::Constrained(0);
     let intermediate = params(trust_domain, "Intermediate CA", leaves_only, now)
-        .signed_by(&key, &Issuer::from_params(&root_params, &root_key))?;
+        .signed_by(&*key, &Issuer::from_params(&root_params, &*root_key))?;
 
-    let secret = |key: &SecretKey| Zeroizing::new(key.0.serialize_pem());
+    let secret = |key: &KeyPair| Zeroizing::new(key.serialize_pem());
     Ok([
         ("root-key.pem", 0o600, secret(&root_key)),
         ("ca-key.pem", 0o600, secret(&key)),
@@ -135,13 +135,13 @@ pub(crate) fn self_signed(
     trust_domain: &TrustDomain,
     now: SystemTime,
 ) -> Result<[(&'static str, Zeroizing<String>); 5], rcgen::Error> {
-    let key = SecretKey(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?);
+    let key = Zeroizing::new(KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)?);
     let constraints = BasicConstraints::Unconstrained;
-    let root = params(trust_domain, "Root CA", constraints, now).self_signed(&key)?;
+    let root = params(trust_domain, "Root CA", constraints, now).self_signed(&*key)?;
     let empty = || Zeroizing::new(String::new());
     Ok([
         ("ca-cert.pem", root.pem().into()),
-        ("ca-key.pem", Zeroizing::new(key.0.serialize_pem())),
+        ("ca-key.pem", Zeroizing::new(key.serialize_pem())),
         ("cert-chain.pem", empty()),
         ("key.pem", empty()),
         ("root-cert.pem", root.pem().into()),

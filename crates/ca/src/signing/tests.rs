@@ -355,8 +355,8 @@ fn hierarchy() -> Hierarchy {
         KeyPair::generate_for(&PKCS_RSA_SHA256).unwrap(),
     );
     let (root, upper) = (ca_params("root"), ca_params("upper"));
-    let root_issuer = Issuer::from_params(&root, &root_key);
-    let upper_issuer = Issuer::from_params(&upper, &upper_key);
+    let root_issuer = rcgen::Issuer::from_params(&root, &root_key);
+    let upper_issuer = rcgen::Issuer::from_params(&upper, &upper_key);
     Hierarchy {
         root: root.self_signed(&root_key).unwrap(),
         upper: upper.signed_by(&upper_key, &root_issuer).unwrap(),

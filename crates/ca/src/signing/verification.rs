@@ -11,7 +11,10 @@ use rcgen::{ExtendedKeyUsagePurpose, SanType};
 use rustls_pki_types::CertificateDer;
 use spiffe::{LinkerdDomain, SpiffeId, TrustDomain};
 
-use super::{Ca, CaError, ServingName, SignError, WORKLOAD_USAGES, serving_names, workload_names};
+use super::{
+    Ca, CaError, CaMaterial, CertLifetimes, ServingName, SignError, WORKLOAD_USAGES, serving_names,
+    workload_names,
+};
 
 /// The names that the control plane puts into certificates.
 #[derive(Debug, Clone)]
@@ -23,6 +26,20 @@ pub struct IssuedNames {
 }
 
 impl Ca {
+    /// Checks a CA as the control plane does before it uses one.
+    ///
+    /// # Errors
+    /// What the control plane would report.
+    pub fn check(
+        material: &CaMaterial,
+        names: &IssuedNames,
+        now: SystemTime,
+    ) -> Result<(), CaError> {
+        let ca = Self::load(material, CertLifetimes::default())?;
+        ca.verify(names)?;
+        ca.check_validity(now)
+    }
+
     /// Checks that proxies accept a workload's certificate in both roles, and the serving certificate. The validity period is
     /// checked separately, so this verifies them as of just before the chain expires.
     pub(crate) fn verify(&self, names: &IssuedNames) -> Result<(), CaError> {
@@ -51,13 +68,13 @@ impl Ca {
                 PeerRole::Server,
             ),
         ] {
-            identity::validation::verify_chain(chain, self.root_bundle_pem(), role, at).map_err(|cause| {
-                CaError::Unverifiable {
+            identity::validation::verify_chain(chain, self.root_bundle_pem(), role, at).map_err(
+                |cause| CaError::Unverifiable {
                     location: location.clone(),
                     certificate,
                     cause,
-                }
-            })?;
+                },
+            )?;
         }
         Ok(())
     }
@@ -76,7 +93,7 @@ impl Ca {
             Duration::ZERO,
             at,
         )?;
-        let mut chain = vec![leaf.der().clone()];
+        let mut chain = vec![leaf];
         chain.extend(self.signing.chain.intermediates.iter().cloned());
         Ok(chain)
     }

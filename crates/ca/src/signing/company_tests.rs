@@ -1,0 +1,236 @@
+// SPDX-License-Identifier: Apache-2.0
+//! CAs in the shapes that common PKI products issue. OpenSSL creates them, and verifies what they sign.
+
+use std::fs;
+use std::process::Command;
+
+use tempfile::TempDir;
+
+use super::*;
+
+const RSA: &str = "-newkey rsa:2048";
+const P256: &str = "-newkey ec -pkeyopt ec_paramgen_curve:P-256";
+const P384: &str = "-newkey ec -pkeyopt ec_paramgen_curve:P-384";
+const USAGE: &str = "-addext keyUsage=critical,digitalSignature,keyCertSign,cRLSign";
+const URLS: &str = "-addext crlDistributionPoints=URI:http://pki.example/crl -addext 'authorityInfoAccess=caIssuers;URI:http://pki.example/ca'";
+
+/// A directory with the four files of a plugged-in CA.
+struct Pki(TempDir);
+
+impl Pki {
+    /// Takes the options of `openssl req` for each CA, from the root down.
+    fn new(levels: &[&str]) -> Self {
+        let pki = Self(tempfile::tempdir().unwrap());
+        // Company CAs encode names as PrintableString or BMPString, where rcgen would use UTF8String.
+        pki.run(r"printf '[req]\nstring_mask=pkix\ndistinguished_name=name\n[name]\n' >config; touch cert-chain.pem");
+        for (level, options) in levels.iter().enumerate() {
+            let issuer = if level == 0 {
+                ""
+            } else {
+                "-CA ca-cert.pem -CAkey ca-key.pem"
+            };
+            let mark = if options.contains("basicConstraints") {
+                ""
+            } else {
+                "-addext basicConstraints=critical,CA:TRUE"
+            };
+            pki.run(&format!(
+                "openssl req -config config -utf8 -x509 -nodes -days 30 {mark} {options} {issuer} -keyout key -out {level}
+                 cat {level} cert-chain.pem >chain; mv chain cert-chain.pem; cp {level} ca-cert.pem; mv key ca-key.pem; cp 0 root-cert.pem"
+            ));
+        }
+        pki
+    }
+
+    fn with_intermediate(options: &str) -> Self {
+        Self::new(&[
+            &format!("{P256} -subj /CN=root"),
+            &format!("{P256} -subj /CN=mesh {options}"),
+        ])
+    }
+
+    fn run(&self, script: &str) {
+        let output = Command::new("bash")
+            .args(["-ec", script])
+            .current_dir(&self.0)
+            .output()
+            .unwrap();
+        assert!(
+            output.status.success(),
+            "{script}: {}",
+            String::from_utf8_lossy(&output.stderr)
+        );
+    }
+
+    fn check(&self) -> Result<(), CaError> {
+        let names = IssuedNames {
+            trust_domain: TrustDomain::default(),
+            linkerd: None,
+            serving: vec!["istiod.istio-system.svc".parse().unwrap()],
+        };
+        Ca::check(
+            &CaMaterial::from_directory(self.0.path())?,
+            &names,
+            SystemTime::now(),
+        )
+    }
+
+    fn assert_signs(&self) {
+        self.check().unwrap();
+
+        let now = SystemTime::now();
+        let ca = Ca::from_directory(self.0.path(), CertLifetimes::default(), now).unwrap();
+        let request = CertificateParams::default()
+            .serialize_request(&KeyPair::generate().unwrap())
+            .unwrap();
+        let identity = "spiffe://cluster.local/ns/shop/sa/web".parse().unwrap();
+        let chain = ca.sign(&request.pem().unwrap(), &identity, 0, now).unwrap();
+        fs::write(self.0.path().join("issued"), chain.concat()).unwrap();
+        self.run("openssl verify -purpose sslclient -trusted 0 -untrusted issued issued");
+    }
+}
+
+#[test]
+fn an_intermediate_of_vault_signs() {
+    let pki = Pki::new(&[
+        &format!("{RSA} -subj /CN=example.com {USAGE} -addext subjectAltName=DNS:example.com"),
+        &format!(
+            "{RSA} -multivalue-rdn -subj '/OU=Mesh+OU=Platform/CN=example.com Intermediate' {USAGE} {URLS}"
+        ),
+    ]);
+    // `vault read -field` prints no final newline.
+    pki.run(r#"printf %s "$(cat 1)" "$(cat 0)" >cert-chain.pem; openssl pkey -traditional -in ca-key.pem -out key; mv key ca-key.pem"#);
+    pki.assert_signs();
+}
+
+#[test]
+fn a_secret_of_cert_manager_signs() {
+    let usage = "-addext keyUsage=critical,digitalSignature,keyEncipherment,keyCertSign";
+    let pki = Pki::new(&[
+        &format!("{P256} -subj /CN=root {usage}"),
+        &format!("{P256} -subj /CN=issuer {usage}"),
+        &format!(
+            "{P256} -multivalue-rdn -subj /O=cluster.local+O=cert-manager/CN=istio-ca {usage}"
+        ),
+    ]);
+    pki.run("cat 2 1 >tls.crt; cp 0 ca.crt; openssl pkey -traditional -in ca-key.pem -out tls.key; rm *.pem");
+    pki.assert_signs();
+}
+
+#[test]
+fn an_intermediate_of_step_ca_signs() {
+    let limit = "-addext keyUsage=critical,keyCertSign,cRLSign -addext basicConstraints=critical,CA:TRUE,pathlen";
+    Pki::new(&[
+        &format!("{P256} -subj '/O=Example/CN=Example Root CA' {limit}:1"),
+        &format!("{P256} -subj '/O=Example/CN=Example Intermediate CA' {limit}:0"),
+    ])
+    .assert_signs();
+}
+
+#[test]
+fn a_subordinate_of_aws_private_ca_signs() {
+    Pki::new(&[
+        &format!("{P384} -sha512 -subj /C=US/O=Example/OU=Security/ST=WA/CN=root/L=Seattle {USAGE}"),
+        &format!("{RSA} -sha512 -subj /C=US/O=Example/OU=Platform/OU=Mesh/CN=mesh {USAGE} {URLS} -addext basicConstraints=critical,CA:TRUE,pathlen:0"),
+    ])
+    .assert_signs();
+}
+
+#[test]
+fn a_subordinate_of_active_directory_signs() {
+    let options = format!(
+        "{RSA} {USAGE} -sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen:digest -addext certificatePolicies=2.999.1 \
+         -addext 1.3.6.1.4.1.311.20.2=ASN1:BMPSTRING:SubCA -addext 1.3.6.1.4.1.311.21.1=ASN1:INTEGER:0"
+    );
+    let pki = Pki::new(&[
+        &format!("{RSA} -sha1 -subj /CN=CORP-ROOT-CA"),
+        &format!("{options} -subj /DC=com/DC=example/DC=corp/CN=CORP-ISSUING-CA"),
+        &format!("{options} -subj /DC=com/DC=example/DC=corp/OU=Zürich/OU=IT/CN=mesh"),
+    ]);
+    pki.run(r"sed -i 's/$/\r/; 1s/^/\xef\xbb\xbf/' *.pem");
+    pki.assert_signs();
+}
+
+#[test]
+fn every_key_type_signs() {
+    for key in [
+        P384,
+        "-newkey ec -pkeyopt ec_paramgen_curve:P-521 -sha512",
+        "-newkey ed25519",
+    ] {
+        Pki::new(&[
+            &format!("{key} -subj /CN=root"),
+            &format!("{key} -subj /CN=mesh"),
+        ])
+        .assert_signs();
+    }
+}
+
+#[test]
+fn the_name_constraint_that_the_refusal_suggests_is_accepted() {
+    Pki::with_intermediate("-addext 'nameConstraints=critical,permitted;DNS:istio-system.svc'")
+        .assert_signs();
+}
+
+#[test]
+fn a_refused_chain_says_what_to_ask_for() {
+    for (options, request) in [
+        (
+            "-addext 'nameConstraints=critical,permitted;URI:cluster.local'",
+            "for a chain without name constraints",
+        ),
+        (
+            "-addext 'nameConstraints=critical,permitted;DNS:example.com'",
+            "for a chain without name constraints",
+        ),
+        (
+            "-addext extendedKeyUsage=serverAuth",
+            "for certificates with both",
+        ),
+        ("-sha1", "to sign with SHA-256"),
+        (
+            "-addext certificatePolicies=critical,2.999.1",
+            "for a chain in which it is absent or not critical",
+        ),
+        (
+            "-addext inhibitAnyPolicy=critical,0",
+            "for a chain in which it is absent or not critical",
+        ),
+    ] {
+        let refusal = Pki::with_intermediate(options)
+            .check()
+            .unwrap_err()
+            .to_string();
+        assert!(
+            refusal.contains(&format!("Ask your PKI team {request}")),
+            "{options}: {refusal}"
+        );
+    }
+}
+
+#[test]
+fn a_file_in_another_encoding_says_how_to_convert_it() {
+    for (conversion, advice) in [
+        (
+            "openssl x509 -in 1 -outform der -out ca-cert.pem",
+            "-inform der",
+        ),
+        (
+            "openssl crl2pkcs7 -nocrl -certfile 1 -out cert-chain.pem",
+            "-print_certs",
+        ),
+        (
+            "mv ca-key.pem key; openssl pkey -in key -aes256 -passout pass:test -out ca-key.pem",
+            "is encrypted",
+        ),
+        (
+            "mv ca-key.pem key; openssl ec -in key -aes256 -passout pass:test -out ca-key.pem",
+            "is encrypted",
+        ),
+    ] {
+        let pki = Pki::with_intermediate("");
+        pki.run(conversion);
+        let refusal = pki.check().unwrap_err().to_string();
+        assert!(refusal.contains(advice), "{conversion}: {refusal}");
+    }
+}
