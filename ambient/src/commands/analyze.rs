@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! `ambient analyze`: the control plane's findings for manifest files, for a cluster, or for both together.
 
+mod ca_secret;
 mod with_cluster;
 
 use std::collections::BTreeSet;
@@ -151,11 +152,16 @@ fn report(mut documents: Documents, arguments: &Arguments) -> CommandResult {
         arguments.namespace.as_deref().unwrap_or("default"),
     );
     let objects = &documents.objects;
-    let findings = if arguments.uses_cluster || arguments.cluster.is_given() {
+    let mut findings = if arguments.uses_cluster || arguments.cluster.is_given() {
         with_cluster::after_applying(objects, arguments)?
     } else {
         findings_of(objects, installation(objects, arguments))
     };
+    findings.extend(
+        objects
+            .iter()
+            .filter_map(|object| ca_secret::check(object, &arguments.system_namespace)),
+    );
     Ok(render(findings, &documents, arguments))
 }
 

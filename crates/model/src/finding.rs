@@ -138,6 +138,8 @@ codes! {
         "Name a port that is not HTTP tcp-…; for TLS origination, set the targetPort to the TLS port or remove the TLS setting";
     WrongCertificate: Warning, "IST0161", "A listener's certificate has expired, or names no host that it serves",
         "Issue a new certificate for the hostname, or correct the hostname";
+    UnusableCa: Error, "", "The control plane would refuse the CA in a manifest of the Secret cacerts",
+        "Correct the file that the message names, or pass the message on to your PKI team";
     TunnelBlocked: Error, "", "A NetworkPolicy blocks mesh traffic",
         "Let the mesh enforce NetworkPolicy, or allow what the message names";
     Unprotected: Warning, "IST0103", "Traffic lacks the encryption or the policy that was asked for",
