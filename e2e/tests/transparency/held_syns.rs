@@ -150,14 +150,16 @@ fn a_denied_client_cannot_tell_an_open_port_from_a_closed_one() {
         let client = Host::of(lab(), client);
         [9000, 7305, 7306].map(|port| client.try_connect(lab().v4("held/guarded", port).unwrap()))
     };
-    // Denied and open, denied and closed, allowed and closed.
-    assert_eq!(
-        results("plain/client"),
-        [Ok(()), Ok(()), Err(ConnectionRefused)]
-    );
-    assert_eq!(results("held/client"), [Err(ConnectionRefused); 3]);
-    let open = lab().v4("held/guarded", 9000).unwrap();
-    Host::of(lab(), "plain/client").echo(open).unwrap_err();
+    for client in ["plain/client", "held/client"] {
+        // Denied and open, denied and closed, allowed and closed.
+        assert_eq!(
+            results(client),
+            [Ok(()), Ok(()), Err(ConnectionRefused)],
+            "{client}"
+        );
+        let open = lab().v4("held/guarded", 9000).unwrap();
+        Host::of(lab(), client).echo(open).unwrap_err();
+    }
 }
 
 #[test]

@@ -59,7 +59,7 @@ pub(crate) fn serve(
             Ok(source) => source,
             Err(failure) => {
                 pod.record_rejection(Reporter::Source, peer, destination, &failure);
-                client.reject(&failure).await;
+                client.reject(&failure, worker).await;
                 return None;
             }
         };
@@ -140,14 +140,14 @@ impl OutboundContext<'_> {
         if let Err(failure) = self.fetch_on_demand(self.original).await {
             let pod = self.pod;
             pod.record_rejection(Reporter::Source, self.peer, self.original, &failure);
-            client.reject(&failure).await;
+            client.reject(&failure, self.worker).await;
             return None;
         }
         match self.next_hop(&[]).await {
             Ok(hop) => self.open_via(client, hop).await,
             Err(rejected) => {
                 let failure = self.record_rejection(rejected);
-                client.reject(&failure).await;
+                client.reject(&failure, self.worker).await;
                 None
             }
         }
@@ -158,7 +158,7 @@ impl OutboundContext<'_> {
         if hop.is_loop(&client) {
             let failure = Failure::Loop(hop.to);
             pod.record_rejection(Reporter::Source, self.peer, hop.to, &failure);
-            client.reject(&failure).await;
+            client.reject(&failure, self.worker).await;
             return None;
         }
         let tracked = pod.connections.track(self.worker, None, hop.view(self));
@@ -167,7 +167,7 @@ impl OutboundContext<'_> {
         let ConnectedUpstream { upstream, guard } = match connected {
             Ok(connected) => connected,
             Err(failure) => {
-                let rejection = client.rejection(&failure);
+                let rejection = client.rejection(&failure, self.worker);
                 record.close(Err(failure));
                 rejection.await;
                 return None;

@@ -20,7 +20,7 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::cases::BenchCase;
 use super::envoy::EnvoySidecars;
-use super::load::{ECHO_PORT, LoadKind, LoadResult, REQUESTS_PORT};
+use super::load::{ECHO_PORT, LoadKind, LoadResult};
 use super::policies;
 use super::results::{AES_128, CULVERT, Contestant, DIRECT, HELD_SYNS, RELAY, SHORTCUT};
 use e2e::handle::{Lab, LabProcess, StartOptions, eventually, proxy_of};
@@ -333,8 +333,8 @@ impl Runner {
                 .with_context(|| format!("the policies of {}", self.contestant.name))?;
         }
         if self.contestant.name == HELD_SYNS {
-            let denied = lab.v4("held/far", REQUESTS_PORT)?.to_string();
-            let report = lab.traffic("held/client", &["get", &denied, "/"])?;
+            let closed = lab.v4("direct/client", ECHO_PORT)?.to_string();
+            let report = lab.traffic("held/client", &["get", &closed, "/"])?;
             ensure!(
                 report.outcome == Outcome::Refused,
                 "SYNs are not held: {report:?}"

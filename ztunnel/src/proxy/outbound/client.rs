@@ -3,16 +3,21 @@
 
 use std::io;
 use std::net::SocketAddr;
+use std::time::Duration;
 
 use ops::workers::WorkerId;
 use tokio::io::AsyncWriteExt as _;
 use tokio::net::TcpStream;
+use tokio::time::timeout;
 
 use crate::failure::Failure;
 use crate::proxy::context::reset;
 use crate::proxy::held_syns::{HeldSyn, verdict_for};
 use crate::proxy::socks5_reply::{Reply, reply_and_close};
 use crate::route::canonical;
+
+/// How long a denied client has to leave `connect()`. An earlier reset would make that call fail, or not, by chance.
+const FIRST_BYTE_TIMEOUT: Duration = Duration::from_millis(100);
 
 /// An application that waits for its upstream connection.
 pub(crate) enum ClientSocket {
@@ -47,20 +52,33 @@ impl ClientSocket {
         }
     }
 
-    pub(super) async fn reject(self, failure: &Failure) {
-        self.rejection(failure).await;
+    pub(super) async fn reject(self, failure: &Failure, worker: WorkerId) {
+        self.rejection(failure, worker).await;
     }
 
     /// Like [`Self::reject`], but the returned future does not borrow `failure`.
-    pub(super) fn rejection(self, failure: &Failure) -> impl Future<Output = ()> + use<> {
+    pub(super) fn rejection(
+        self,
+        failure: &Failure,
+        worker: WorkerId,
+    ) -> impl Future<Output = ()> + use<> {
         let reply = Reply::from_failure(failure);
         let verdict = verdict_for(failure);
         async move {
             match self {
                 Self::Captured(socket) => reset(socket),
+                Self::Held(syn) if reply == Reply::NotAllowed => Box::pin(deny(syn, worker)).await,
                 Self::Held(syn) => syn.refuse(verdict),
                 Self::Socks5(socket) => reply_and_close(socket, &reply.bytes()).await,
             }
         }
+    }
+}
+
+/// A denial is a reset after the handshake, as without held SYNs and as in Istio. A refusal then always means a missing server.
+async fn deny(syn: HeldSyn, worker: WorkerId) {
+    if let Ok(socket) = syn.release(worker).await {
+        let _ = timeout(FIRST_BYTE_TIMEOUT, socket.readable()).await;
+        reset(socket);
     }
 }
