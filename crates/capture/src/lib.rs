@@ -3,6 +3,7 @@
 //!
 //! - [`contract`]: ports, marks, addresses and table names
 //! - [`netns`]: open, enter and identify a network namespace
+//! - [`processes`]: the processes of each pod
 //! - [`socket`]: original destination, marks, listeners, original-source client sockets
 //! - [`conntrack`]: the original destination of a redirected UDP datagram
 //! - [`listener_lookup`]: whether an address has a listener
@@ -14,7 +15,7 @@
 //! - [`xtables`]: read and replace a table of legacy iptables
 //! - [`memory`]: return freed heap memory to the kernel
 //!
-//! All `unsafe` code of the project lives here. The crate has no notion of pods, policies or protocols, and depends on
+//! All `unsafe` code of the project lives here. The crate has no notion of Kubernetes' objects, policies or protocols, and depends on
 //! no other workspace crate.
 
 pub mod conntrack;
@@ -22,6 +23,7 @@ pub mod contract;
 pub mod listener_lookup;
 pub mod memory;
 pub mod netns;
+pub mod processes;
 pub mod readiness;
 pub mod seqpacket;
 pub mod socket;

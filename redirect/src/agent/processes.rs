@@ -1,9 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Finds the network namespaces of pods by scanning `/proc`, for pods without a checkpoint.
 //!
-//! A process is matched to a pod by its cgroup, which the kubelet names after the pod's UID and which the process
-//! cannot leave. A container may create further namespaces, so each candidate must still pass
-//! [`super::netns_check`].
+//! A container may create further namespaces, so each candidate must still pass [`super::netns_check`].
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::io;
@@ -31,21 +29,11 @@ pub(crate) fn find_pod_netns(
     uids: &BTreeSet<String>,
 ) -> io::Result<BTreeMap<String, Vec<NetnsCandidate>>> {
     let mut found: BTreeMap<String, Vec<NetnsCandidate>> = BTreeMap::new();
-    for entry in std::fs::read_dir(proc)? {
-        let Ok(entry) = entry else { continue };
-        let name = entry.file_name();
-        if !name.as_encoded_bytes().iter().all(u8::is_ascii_digit) {
-            continue;
-        }
-        let dir = entry.path();
-        let Ok(cgroup) = std::fs::read_to_string(dir.join("cgroup")) else {
-            continue;
-        };
-        let Some(uid) = pod_uid(&cgroup).filter(|uid| uids.contains(uid)) else {
-            continue;
-        };
-        if let Some(candidate) = read_candidate(&dir) {
-            add(found.entry(uid).or_default(), candidate);
+    for process in capture::processes::of_pods(proc)? {
+        if uids.contains(&process.pod_uid)
+            && let Some(candidate) = read_candidate(&proc.join(process.pid.to_string()))
+        {
+            add(found.entry(process.pod_uid).or_default(), candidate);
         }
     }
     for candidates in found.values_mut() {
@@ -75,27 +63,6 @@ fn add(candidates: &mut Vec<NetnsCandidate>, new: NetnsCandidate) {
     }
 }
 
-/// The UID of the pod that a process belongs to, from `/proc/<pid>/cgroup`: lines of `id:controllers:path`.
-///
-/// The kubelet creates `…/pod<uid>/…` or, with systemd, `…/…-pod<uid with underscores>.slice/…`. The outermost match
-/// counts, because a container may create cgroups below its own. Returns `None` if hierarchies name different pods.
-fn pod_uid(cgroup: &str) -> Option<String> {
-    let mut uids = cgroup.lines().filter_map(|line| {
-        let path = line.splitn(3, ':').nth(2)?;
-        path.split('/').find_map(uid_of_segment)
-    });
-    let first = uids.next()?;
-    uids.all(|uid| uid == first).then_some(first)
-}
-
-fn uid_of_segment(segment: &str) -> Option<String> {
-    let uid = match segment.strip_suffix(".slice") {
-        Some(slice) => slice.split_once("-pod")?.1.replace('_', "-"),
-        None => segment.strip_prefix("pod")?.to_owned(),
-    };
-    (!uid.is_empty()).then_some(uid)
-}
-
 /// Field 22 of `/proc/<pid>/stat`. Field 2 is a name in parentheses that may contain any character.
 fn parse_start_time(stat: &str) -> Option<u64> {
     let (_, rest) = stat.rsplit_once(')')?;
@@ -107,45 +74,6 @@ mod tests {
     use super::*;
 
     const UID: &str = "11111111-2222-3333-4444-555555555555";
-
-    #[test]
-    fn pod_uid_is_parsed_from_cgroups_of_every_runtime() {
-        for cgroup in [
-            "0::/kubepods/burstable/pod11111111-2222-3333-4444-555555555555/c0ffee\n",
-            "0::/kubepods/pod11111111-2222-3333-4444-555555555555\n",
-            "0::/kubepods.slice/kubepods-besteffort.slice/kubepods-besteffort-pod11111111_2222_3333_4444_555555555555.slice/cri-containerd-c0ffee.scope\n",
-            "0::/kubelet.slice/kubelet-kubepods.slice/kubelet-kubepods-pod11111111_2222_3333_4444_555555555555.slice/crio-c0ffee.scope/container\n",
-            // Seen from another pod's cgroup namespace.
-            "0::/../../pod11111111-2222-3333-4444-555555555555/c0ffee\n",
-            "0::/../kubepods-pod11111111_2222_3333_4444_555555555555.slice/cri-containerd-c0ffee.scope\n",
-            // cgroup v1, with one line per controller.
-            "12:memory:/kubepods/besteffort/pod11111111-2222-3333-4444-555555555555/c0ffee\n1:name=systemd:/kubepods/besteffort/pod11111111-2222-3333-4444-555555555555/c0ffee\n0::/\n",
-        ] {
-            assert_eq!(pod_uid(cgroup).as_deref(), Some(UID), "{cgroup}");
-        }
-    }
-
-    #[test]
-    fn non_pod_cgroups_have_no_uid() {
-        for cgroup in [
-            "",
-            "0::/\n",
-            "0::/system.slice/containerd.service\n",
-            "0::/user.slice/user-0.slice\n",
-            "0::/kubepods/burstable/pod/c0ffee\n",
-            "nonsense\n:\n::\n",
-        ] {
-            assert_eq!(pod_uid(cgroup), None, "{cgroup}");
-        }
-    }
-
-    #[test]
-    fn container_cannot_impersonate_another_pod() {
-        let nested = format!("0::/kubepods/pod{UID}/c0ffee/podother\n");
-        assert_eq!(pod_uid(&nested).as_deref(), Some(UID));
-        let conflicting = format!("1:cpu:/kubepods/podother\n0::/kubepods/pod{UID}\n");
-        assert_eq!(pod_uid(&conflicting), None);
-    }
 
     #[test]
     fn start_time_is_parsed_despite_parentheses_in_the_name() {
