@@ -2,7 +2,7 @@
 //! Compiles the schemas with protox, so that building needs no protoc.
 
 /// Every schema, by owner.
-const SCHEMAS: [&str; 24] = [
+const SCHEMAS: [&str; 26] = [
     "istio/workload.proto",
     "istio/security.proto",
     "istio/zds.proto",
@@ -27,6 +27,8 @@ const SCHEMAS: [&str; 24] = [
     "opentelemetry/logs.proto",
     "opentelemetry/trace_service.proto",
     "opentelemetry/logs_service.proto",
+    "spire/workload.proto",
+    "spire/delegated_identity.proto",
 ];
 
 /// Fields generated as `Bytes`, so that they share the receive buffer.
@@ -52,7 +54,9 @@ const BOXED: [&str; 9] = [
 ];
 
 /// Messages that hold secrets. `lib.rs` implements `Debug` for them.
-const REDACTED: [&str; 2] = [
+const REDACTED: [&str; 4] = [
+    ".Svid",
+    ".spire.api.agent.delegatedidentity.v1.SvidWithKey",
     ".culvert.waypoint.RegistryCredentials",
     ".culvert.waypoint.PluginVariable",
 ];

@@ -19,7 +19,7 @@ use ops::health::Readiness;
 use ops::metrics::Metrics;
 use serde_json::{Value, json as object};
 
-use crate::certificates::reconciler::CaContext;
+use crate::certificates::MeshCa;
 use crate::indexer::{SharedState, remote};
 use crate::xds::connections::Connections;
 use crate::xds::{istioctl, pilot_metrics};
@@ -53,7 +53,7 @@ pub(crate) fn monitoring(state: &SharedState, readiness: Readiness, metrics: Met
 pub(crate) fn debug(
     monitoring: Routes,
     state: SharedState,
-    ca: CaContext,
+    ca: MeshCa,
     connections: Arc<Connections>,
 ) -> Routes {
     let (dump_state, policy_state) = (state.clone(), state.clone());

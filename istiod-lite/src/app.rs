@@ -2,17 +2,15 @@
 //! Startup: builds the control plane's components and wires them together.
 
 mod controllers;
+mod mesh_ca;
 mod prepare;
 mod servers;
 
-use ca::signing::CaMaterial;
 use std::net::SocketAddr;
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
-use ca::ReloadableCa;
-use ca::authenticate::NodeAuthorizer;
 use model::index::IngressSupport;
 use model::installation::Installation;
 use multicluster::RemoteClusters;
@@ -22,11 +20,12 @@ use ops::shutdown::DrainSignal;
 use ops::task;
 use tokio::task::JoinHandle;
 
-use self::prepare::{choose_defaults, load_revocations, new_index, open_ca_source, open_tokens};
+use self::mesh_ca::OpenedCa;
+use self::prepare::{choose_defaults, new_index, open_tokens};
 use self::servers::Listener;
 use crate::api_reads;
 use crate::backend::ClusterBackend;
-use crate::certificates::reconciler::{CaContext, CaReconciler};
+use crate::certificates::MeshCa;
 use crate::config::{Config, LinkerdAddresses};
 use crate::controllers::istiod_detector::IstiodDetector;
 use crate::controllers::jwks::{self, JwksFetcher};
@@ -67,7 +66,7 @@ struct Components {
     config: Config,
     cluster: ClusterBackend,
     state: SharedState,
-    ca: CaContext,
+    ca: MeshCa,
     leadership: Leadership,
     drain: DrainSignal,
 }
@@ -102,9 +101,15 @@ pub async fn start(
     let (index, source) = new_index(&mut config, &cluster, last_valid).await?;
 
     // A probe that finds a port open takes the CA for loaded.
-    let (ca_source, material) = open_ca_source(&config, &cluster).await?;
-    let ca = open_ca(&config, &material)?;
-    load_revocations(&config, &cluster, &ca, &material).await;
+    let serving_cert = ServingCertResolver::empty();
+    let ca = Box::pin(OpenedCa::open(
+        &config,
+        &cluster,
+        &deployed,
+        &serving_cert,
+        ca_ready,
+    ))
+    .await?;
     let tokens = open_tokens(&config.tokens.verifier, &config.tokens.audiences, &cluster)?;
     let listener = Listener::bind(config.listen)?;
     let admin_listener = Listener::bind(config.admin)?;
@@ -150,7 +155,8 @@ pub async fn start(
     let interval = config.poll_interval;
     let writing = input_writer.run(state.clone(), leadership.clone(), interval, drain.clone());
     let input_writer = task::spawn("stored inputs", writing);
-    let keeper = CopyKeeper::new(state.clone(), Arc::clone(&ca), validity, &config);
+    let (ca, ca_task) = ca.attach(&config, &state, &serving_cert);
+    let keeper = CopyKeeper::new(state.clone(), ca.clone(), validity, &config);
     task::spawn("input copies", keeper.run(returned, drain.clone()));
     let indexer_failed = Indexer::start(
         sources,
@@ -162,33 +168,14 @@ pub async fn start(
         drain.clone(),
     );
 
-    let authorizer = NodeAuthorizer::new(
-        config.mesh.trust_domain.clone(),
-        config.tokens.node_accounts.clone(),
-    );
-    let ca = CaContext {
-        ca,
-        authorizer: Arc::new(authorizer),
-        index: Arc::clone(&state.index),
-    };
-    let serving_cert = ServingCertResolver::empty();
     let injector = linkerd::webhook::start(
         &config,
         state.linkerd.as_ref(),
-        &ca,
+        ca.own(),
         cluster.client(),
         &serving_cert,
         &drain,
     )?;
-    let ca_task = CaReconciler {
-        context: ca.clone(),
-        source: ca_source,
-        roots_path: config.ca.roots_path(),
-        crl_path: config.ca.crl_path(),
-        resolver: Arc::clone(&serving_cert),
-        names: config.ca.serving_names.clone(),
-        ready: ca_ready,
-    };
 
     // The CA must expect other replicas before it runs.
     let components = Components {
@@ -201,7 +188,9 @@ pub async fn start(
     };
     let mut writers = controllers::start_replica_state(&components);
     writers.extend(election.into_iter().chain([input_writer]));
-    ca_task.start();
+    if let Some(reconciler) = ca_task {
+        reconciler.start();
+    }
     if let Some(istiod) = istiod {
         controllers::start_root_configmaps(&components, &istiod)?;
         controllers::start_gateways(&components, istiod, &deployed)?;
@@ -264,22 +253,6 @@ async fn locate(config: &Config, cluster: &ClusterBackend) -> (Installation, Loc
         deployed.clone(),
         Location::ApiServer(client, Box::new(deployed)),
     )
-}
-
-fn open_ca(config: &Config, material: &CaMaterial) -> anyhow::Result<Arc<ReloadableCa>> {
-    let names = ca::signing::IssuedNames {
-        trust_domain: config.mesh.trust_domain.clone(),
-        linkerd: linkerd::domain(config)?,
-        serving: config.ca.serving_names.clone(),
-    };
-    let ca = ReloadableCa::open(
-        material,
-        names,
-        config.ca.lifetimes,
-        config.ca.root_settle_time,
-        SystemTime::now(),
-    )?;
-    Ok(Arc::new(ca))
 }
 
 /// `None` with the directory source.

@@ -19,7 +19,7 @@ use serde_json::Value;
 use tokio::net::TcpStream;
 use x509_parser::pem::Pem;
 
-use crate::certificates::reconciler::CaContext;
+use crate::certificates::MeshCa;
 use crate::indexer::{SharedState, remote};
 
 /// For each connection and request. All run at once, so the page takes no longer, and the CLI waits for 10 s.
@@ -31,7 +31,7 @@ const MAX_PROBED_GATEWAYS: usize = 16;
 pub(crate) fn route(
     routes: Routes,
     state: SharedState,
-    ca: CaContext,
+    ca: MeshCa,
     client: Option<Client>,
 ) -> Routes {
     routes.any_async("/debug/cluster_probe", move |_| {
@@ -40,11 +40,10 @@ pub(crate) fn route(
     })
 }
 
-async fn report(state: SharedState, ca: CaContext, client: Option<Client>) -> Probe {
-    let ca = ca.ca.active();
+async fn report(state: SharedState, ca: MeshCa, client: Option<Client>) -> Probe {
     let roots = format!(
         "{}\n{}",
-        ca.root_bundle_pem(),
+        ca.roots().unwrap_or_default(),
         state.index.read().extra_roots()
     );
     let mut statuses = remote::statuses(&state).into_iter();
@@ -69,7 +68,9 @@ async fn report(state: SharedState, ca: CaContext, client: Option<Client>) -> Pr
         waypoint_services: waypoint_services.collect(),
         uid,
         roots: describe_roots(&roots),
-        signing_root: describe_roots(ca.signing_root_pem()).into_iter().next(),
+        signing_root: describe_roots(&ca.signing_root().unwrap_or_default())
+            .into_iter()
+            .next(),
         remotes: remotes.into_iter().flatten().collect(),
     }
 }

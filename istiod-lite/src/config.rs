@@ -15,7 +15,7 @@ use ca::signing::{CertLifetimes, ServingName};
 use cluster::lease::LeaseTimes;
 use identity::tls::KeyExchange;
 use model::consent::{ALL_NAMESPACES, Consent, IstioGatewayScope};
-use model::deployment::PodSettings;
+use model::deployment::{ExternalSigner, PodSettings};
 use model::installation::Installation;
 use model::{Mesh, VipRanges};
 use ops::env_vars::{ConfigError, Reader, split_list};
@@ -147,6 +147,8 @@ pub struct CaConfig {
     pub state_dir: PathBuf,
     /// The directory of a plugged-in CA.
     pub cacerts: Option<PathBuf>,
+    /// The directory of the serving certificate from an external CA.
+    pub serving_cert_dir: PathBuf,
     /// The SANs of the serving certificate.
     pub serving_names: Vec<ServingName>,
     /// Default and maximum certificate lifetimes.
@@ -242,6 +244,7 @@ impl Config {
             ca: CaConfig {
                 state_dir: reader.required("STATE_DIR").into(),
                 cacerts: reader.optional("CACERTS_DIR"),
+                serving_cert_dir: reader.parse("SERVING_CERT_DIR"),
                 serving_names: list(
                     &mut reader,
                     "SERVING_NAMES",
@@ -284,8 +287,50 @@ impl Config {
             installation,
             mesh,
         };
+        config.check_external_signer(&mut reader);
         reader.finish().map(|_| config)
     }
+
+    /// `None` if the control plane signs.
+    pub(crate) fn external_signer(&self) -> Option<&ExternalSigner> {
+        self.waypoint_pods.external_signer.as_ref()
+    }
+
+    fn check_external_signer(&self, reader: &mut Reader<'_>) {
+        if self.external_signer().is_none() {
+            return;
+        }
+        for (name, needs_own_ca) in [
+            ("CACERTS_DIR", self.ca.cacerts.is_some()),
+            ("LINKERD_ENABLED", self.installation.linkerd.is_some()),
+            ("ISTIO_MULTIROOT_MESH", self.multi_root),
+            ("SOURCE", matches!(self.source, SourceConfig::Directory(_))),
+        ] {
+            if needs_own_ca {
+                reader.add_error(
+                    name,
+                    "needs the control plane's own CA, which an external signer replaces",
+                );
+            }
+        }
+    }
+}
+
+fn external_signer(reader: &mut Reader<'_>) -> Option<ExternalSigner> {
+    let csi_driver = reader.parse("SPIRE_CSI_DRIVER");
+    let spire = reader
+        .optional("SPIRE_SOCKET")
+        .map(|socket| ExternalSigner::Spire { socket, csi_driver });
+    let ca = reader
+        .optional("EXTERNAL_CA_ADDRESS")
+        .map(|address| ExternalSigner::Ca { address });
+    if spire.is_some() && ca.is_some() {
+        reader.add_error(
+            "SPIRE_SOCKET",
+            "cannot be combined with EXTERNAL_CA_ADDRESS",
+        );
+    }
+    spire.or(ca)
 }
 
 fn source(reader: &mut Reader<'_>) -> SourceConfig {
@@ -462,6 +507,7 @@ fn waypoint_pods(reader: &mut Reader<'_>) -> PodSettings {
         KeyExchange::parse(policy).map(|_| policy.to_owned())
     });
     PodSettings {
+        external_signer: external_signer(reader),
         remote_trust_domains: reader.parse("REMOTE_TRUST_DOMAINS"),
         compliance_policy: (!policy.is_empty()).then_some(policy),
         image: image.unwrap_or_else(|| default_image.to_owned()),

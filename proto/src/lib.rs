@@ -153,6 +153,27 @@ mod istio {
     }
 }
 
+package! {
+    /// The SPIFFE Workload API: a process's own certificates.
+    workload_api = "_"
+}
+package! {
+    /// `spire.api.agent.delegatedidentity.v1`: the certificates of a node's other processes.
+    delegated_identity = "spire.api.agent.delegatedidentity.v1"
+}
+
+impl std::fmt::Debug for workload_api::Svid {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("Svid").finish_non_exhaustive()
+    }
+}
+
+impl std::fmt::Debug for delegated_identity::SvidWithKey {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("SvidWithKey").finish_non_exhaustive()
+    }
+}
+
 impl std::fmt::Debug for waypoint::RegistryCredentials {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("RegistryCredentials")

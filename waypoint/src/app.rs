@@ -15,7 +15,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use identity::tls;
-use identity::{ControlPlane, IstioCa};
+use identity::{ControlPlane, IstioCa, Signer};
 use l7_proxy::otlp;
 use l7_proxy::proxy::{Proxy, ProxyParts};
 use l7_proxy::state::SharedState;
@@ -63,9 +63,12 @@ pub async fn run(mut config: Config, logs: Logs) -> anyhow::Result<()> {
     // The admin servers have their own shutdown signal, so that they stay available during the drain.
     let (admin_shutdown, admin_drain) = ops::shutdown::channel();
 
-    let ca_client = IstioCa::for_own_identity;
+    let signer = |ca| match &config.spire_socket {
+        Some(socket) => Signer::Feed(Arc::new(spire::WorkloadApi::new(socket))),
+        None => Signer::Ca(Arc::new(IstioCa::for_own_identity(ca))),
+    };
     let certificates =
-        bootstrap::start_certificates(&config.certificates, ca_client, &metrics, &readiness)?;
+        bootstrap::start_certificates(&config.certificates, signer, &metrics, &readiness)?;
     certificates.prefetch(config.local.identity.clone());
     let state = Arc::new(SharedState::new());
     let workers = Workers::start(config.workers)?;

@@ -58,6 +58,8 @@ pub struct Config {
     pub local: LocalInfo,
     pub xds: ControlPlaneConfig,
     pub certificates: CertificateConfig,
+    /// The SPIRE agent's Workload API, which then replaces the CA.
+    pub spire_socket: Option<std::path::PathBuf>,
     pub hbone: hbone::Config,
     pub cipher_suites: CipherSuites,
     pub key_exchange: KeyExchange,
@@ -127,6 +129,7 @@ impl Config {
         let xds = server(&mut reader, &credentials, "XDS_ADDRESS", "XDS_ROOT_CA");
         let ca = server(&mut reader, &credentials, "CA_ADDRESS", "CA_ROOT_CA");
         let certificates = CertificateConfig::read(&mut reader, ca);
+        let spire_socket = reader.optional("SPIRE_SOCKET");
         let hbone = hbone::Config {
             engine: hbone_engine(&mut reader),
             ..hbone::Config::default()
@@ -167,6 +170,7 @@ impl Config {
                 .expect("broken invariant: missing local info is reported as a config error"),
             xds,
             certificates,
+            spire_socket,
             hbone,
             cipher_suites,
             key_exchange,

@@ -14,6 +14,7 @@ mod lifecycle;
 mod memory_trim;
 mod node;
 mod own_pod;
+mod signer;
 
 use std::pin::pin;
 use std::sync::Arc;
@@ -21,7 +22,7 @@ use std::time::{Duration, Instant};
 
 use anyhow::Context as _;
 use futures_util::future::OptionFuture;
-use identity::{Certificates, ControlPlane, IstioCa};
+use identity::{Certificates, ControlPlane};
 use mesh::{LocalConfig, Store};
 use ops::admin::Routes;
 use ops::health::{Readiness, ReadyHandle};
@@ -91,13 +92,10 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         let hosts = HostResolver::new(Arc::clone(&upstreams), ipv6, metrics.clone());
         Dedicated::new(workload, own_netns.clone(), config.inpod.mark, hosts)
     });
-    let ca_client = |plane| match &dedicated {
-        Some(dedicated) => dedicated.ca_client(plane),
-        None => IstioCa::new(plane),
-    };
-    let certificates =
-        bootstrap::start_certificates(&config.certificates, ca_client, &metrics, &readiness)?;
     let mesh = Arc::new(MeshState::new(Store::new(config.node.name.as_deref())));
+    let signer = |ca| signer::choose(&config, dedicated.as_ref(), &mesh, ca);
+    let certificates =
+        bootstrap::start_certificates(&config.certificates, signer, &metrics, &readiness)?;
     if let Some(local) = &config.local {
         let loaded = load_local(local)?;
         let changes = mesh.update(|store| loaded.load_into(store));
@@ -236,8 +234,16 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
                 },
                 &metrics,
             );
+            let certified = hot_restart.predecessor().map(|predecessor| {
+                signer::wait_for_certificates(
+                    predecessor,
+                    certificates.clone(),
+                    readiness.register("certificates"),
+                )
+            });
             task::spawn("ZDS client", async move {
                 initial_sync.await;
+                OptionFuture::from(certified).await;
                 task::spawn("own pod", own_pod);
                 zds.run().await;
             });

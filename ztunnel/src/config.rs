@@ -50,6 +50,9 @@ pub struct Config {
     pub xds_mode: XdsMode,
     pub config_wait: ConfigWait,
     pub certificates: CertificateConfig,
+    /// The SPIRE agent's Delegated Identity API, which then replaces the CA.
+    pub spire_socket: Option<PathBuf>,
+    pub host_proc: PathBuf,
     pub local: Option<LocalXds>,
     pub inpod: InPodConfig,
     pub socks5: Socks5,
@@ -304,7 +307,16 @@ impl Config {
         let dns = dns::dns(&mut reader, &node.metadata);
         let xds_mode = read::xds_mode(&mut reader, xds.as_ref(), dns.as_ref());
         let mut warnings = ConfigWarnings::default();
+        let spire_socket = reader.optional("SPIRE_ADMIN_SOCKET");
+        if spire_socket.is_some() && dedicated.is_some() {
+            reader.add_error(
+                "SPIRE_ADMIN_SOCKET",
+                "serves only pods, and not a dedicated proxy",
+            );
+        }
         let config = Self {
+            spire_socket,
+            host_proc: reader.parse("HOST_PROC"),
             node,
             dedicated,
             xds,

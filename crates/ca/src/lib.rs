@@ -18,9 +18,11 @@ mod format_v2;
 mod reload;
 pub mod revocation;
 mod rotation;
+mod shared_secret;
 pub mod signing;
 mod source;
 
 pub use reload::{CaChanges, ReloadableCa};
 pub use rotation::ReplicaRecord;
+pub use shared_secret::SharedSecret;
 pub use source::{CaSource, LinkerdObjects, SecretPoller};

@@ -25,7 +25,6 @@ use std::path::Path;
 use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
-use aws_lc_rs::{aead, hkdf};
 use rcgen::{
     CertificateParams, DistinguishedName, ExtendedKeyUsagePurpose, IsCa, KeyPair, KeyUsagePurpose,
     PublicKeyData, SanType, SerialNumber,
@@ -44,6 +43,7 @@ pub use self::serving::{ServingCertificate, ServingName};
 pub use self::store::open_or_create;
 pub use self::verification::IssuedNames;
 use crate::rotation::{RootCert, TrustAnchor, TrustConfig};
+use crate::shared_secret::SharedSecret;
 
 /// Certificates are backdated by this much, for clients whose clock is behind.
 const CLOCK_SKEW: Duration = Duration::from_secs(120);
@@ -259,13 +259,9 @@ impl std::fmt::Debug for Ca {
 }
 
 impl Ca {
-    /// A key for `purpose` that all replicas with this signing key share, and no one else has (HKDF, RFC 5869).
-    pub fn derive_key(&self, purpose: &str) -> aead::UnboundKey {
-        let secret = self.signing.issuer.key().serialized_der();
-        let extracted = hkdf::Salt::new(hkdf::HKDF_SHA256, b"culvert").extract(secret);
-        let info = [purpose.as_bytes()];
-        let key = extracted.expand(&info, &aead::AES_256_GCM);
-        key.expect("HKDF gives 32 bytes").into()
+    /// The signing key, as a secret that all replicas have.
+    pub fn shared_secret(&self) -> SharedSecret {
+        SharedSecret::new(self.signing.issuer.key().serialized_der())
     }
 
     /// Opens the self-managed CA under `state`, creating it on the first start.

@@ -94,6 +94,7 @@ fn on_text(name: &str, arguments: &[Value]) -> Option<Value> {
             map(parts.map(|(index, part)| (format!("_{index}").into(), string(part))))
         }
         ("trimPrefix", [prefix, text]) => string(text.strip_prefix(prefix).unwrap_or(text)),
+        ("trimSuffix", [suffix, text]) => string(text.strip_suffix(suffix).unwrap_or(text)),
         ("upper", [text]) => string(text.to_uppercase()),
         _ => return None,
     })

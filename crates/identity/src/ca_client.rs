@@ -37,6 +37,11 @@ pub trait CaClient: Send + Sync {
     /// Returns the chain as PEM elements: leaf first, root bundle last.
     fn sign(&self, request: CsrRequest) -> BoxFuture<'_, Result<Vec<String>, CertificateError>>;
 
+    /// For messages.
+    fn name(&self) -> &str {
+        "the CA"
+    }
+
     /// Where each new certificate and its key are stored, if anywhere. A restarted process begins with that one.
     fn output(&self) -> Option<&CertificateDirectory> {
         None
@@ -137,7 +142,11 @@ impl IstioCa {
                 if status.code() == tonic::Code::Unavailable {
                     *self.cached.lock().await = None;
                 }
-                Err(describe(&status))
+                Err(format!(
+                    "{}: {}",
+                    self.control_plane.address(),
+                    describe(&status)
+                ))
             }
         }
     }
@@ -151,6 +160,10 @@ impl CaClient for IstioCa {
                 .await
                 .map_err(|reason| CertificateError::Ca { identity, reason })
         })
+    }
+
+    fn name(&self) -> &str {
+        self.control_plane.address()
     }
 
     fn output(&self) -> Option<&CertificateDirectory> {

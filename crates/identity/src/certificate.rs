@@ -36,9 +36,22 @@ pub enum CertificateError {
         /// The CA's or the transport's error message.
         reason: String,
     },
+    /// Peers would reject the new certificate.
+    #[error("proxies would reject the certificate issued for {identity}: {cause}")]
+    Unverifiable {
+        identity: SpiffeId,
+        cause: ChainRejection,
+    },
+    /// A [`crate::CertificateFeed`] has failed. The text names it.
+    #[error("{0}")]
+    Feed(String),
     /// The CA did not respond in time.
-    #[error("certificate request for {identity} timed out after {after:?}")]
-    TimedOut { identity: SpiffeId, after: Duration },
+    #[error("certificate request for {identity} timed out after {after:?} at {ca}")]
+    TimedOut {
+        ca: String,
+        identity: SpiffeId,
+        after: Duration,
+    },
     /// The response contains no certificate.
     #[error("certificate chain is empty")]
     Empty,
@@ -141,6 +154,20 @@ impl WorkloadCertificate {
         let key =
             Zeroizing::new(first_pem(key_pkcs8_pem, "PRIVATE KEY").map_err(CertificateError::Key)?);
         Self::from_parts(expected, cert_chain, &key)
+    }
+
+    /// As [`Self::from_pem`], from DER. `chain` and `roots` are concatenated certificates.
+    pub fn from_der(
+        chain: &[u8],
+        roots: &[u8],
+        key_pkcs8: &[u8],
+    ) -> Result<Self, CertificateError> {
+        let mut elements =
+            split_to_pem(chain).map_err(|reason| element_error(0, "leaf", reason))?;
+        let roots =
+            split_to_pem(roots).map_err(|reason| element_error(elements.len(), "roots", reason))?;
+        elements.push(roots.concat());
+        Self::from_parts(None, &elements, key_pkcs8)
     }
 
     /// As [`Self::from_pem`], with the key as PKCS#8 DER.
@@ -358,7 +385,7 @@ impl WorkloadCertificate {
     }
 
     /// The roots as one PEM text.
-    pub(crate) fn roots_pem(&self) -> String {
+    pub fn roots_pem(&self) -> String {
         self.root_certificates.iter().map(to_pem).collect()
     }
 }
@@ -450,10 +477,23 @@ fn parse_chain(elements: &[String]) -> Result<Vec<CertificateDer<'static>>, Cert
     Ok(chain)
 }
 
+fn split_to_pem(mut concatenated: &[u8]) -> Result<Vec<String>, String> {
+    let mut certificates = Vec::new();
+    while !concatenated.is_empty() {
+        let (rest, _) = X509Certificate::from_der(concatenated)
+            .map_err(|error| format!("not an X.509 certificate: {error}"))?;
+        certificates.push(to_pem(
+            &concatenated[..concatenated.len() - rest.len()].into(),
+        ));
+        concatenated = rest;
+    }
+    Ok(certificates)
+}
+
 type Roots = (Vec<CertificateDer<'static>>, RootCertStore);
 
 /// Every certificate of the bundle becomes a trust anchor.
-pub(crate) fn parse_roots(index: usize, bundle: &str) -> Result<Roots, CertificateError> {
+fn parse_roots(index: usize, bundle: &str) -> Result<Roots, CertificateError> {
     let invalid = |reason: String| element_error(index, "roots", reason);
     let mut certificates = Vec::new();
     let mut store = RootCertStore::empty();
@@ -520,7 +560,7 @@ fn certificate_info(der: &CertificateDer<'static>) -> Option<CertificateInfo> {
     })
 }
 
-pub(crate) fn to_pem(der: &CertificateDer<'static>) -> String {
+pub(crate) fn to_pem(der: &CertificateDer<'_>) -> String {
     let lines = pem::EncodeConfig::new().set_line_ending(pem::LineEnding::LF);
     pem::encode_config(&pem::Pem::new("CERTIFICATE", der.to_vec()), lines)
 }

@@ -135,6 +135,11 @@ impl ControlPlane {
         self
     }
 
+    /// As configured.
+    pub(crate) fn address(&self) -> &str {
+        &self.dialer.address
+    }
+
     pub(crate) fn has_client_certificate(&self) -> bool {
         self.dialer.client_certificate.is_some()
     }

@@ -24,8 +24,8 @@ pub use ca_client::{CaClient, CsrRequest, IMPERSONATED_IDENTITY, IstioCa};
 
 mod rotation;
 pub use rotation::{
-    CertificateSource, CertificateState, CertificateStatus, Certificates, Clock, Config,
-    FixedCertificates, Supervise,
+    CertificateFeed, CertificateSource, CertificateState, CertificateStatus, Certificates, Clock,
+    Config, FeedSender, FixedCertificates, Signer, Supervise,
 };
 
 mod cert_path;

@@ -2,7 +2,7 @@
 //! Certificate cache and rotation: one certificate per identity, renewed before it expires.
 //!
 //! One task per identity fetches, publishes, sleeps and fetches again. Callers on any thread read the latest published
-//! state, or wait for the first one.
+//! state, or wait for the first one. With a [`CertificateFeed`], the task only publishes what the feed sends.
 //!
 //! ```text
 //!              fetched                          renewed
@@ -14,6 +14,7 @@
 //! ```
 
 mod clock;
+mod feed;
 mod renewal;
 
 use std::collections::HashMap;
@@ -26,6 +27,7 @@ use tokio::runtime::Handle;
 use tokio::sync::{Notify, Semaphore, watch};
 use tokio::task::AbortHandle;
 
+pub use self::feed::{CertificateFeed, FeedSender};
 use self::renewal::{FetchContext, Renewer};
 use crate::{BoxFuture, CaClient, CertificateError, RevocationChecker, WorkloadCertificate};
 
@@ -73,6 +75,15 @@ impl Default for Config {
             supervise: |_, task| task,
         }
     }
+}
+
+/// What issues the certificates of a cache.
+#[derive(Clone)]
+pub enum Signer {
+    /// This process creates the keys, and decides when to renew.
+    Ca(Arc<dyn CaClient>),
+    /// An agent does both.
+    Feed(Arc<dyn CertificateFeed>),
 }
 
 /// Where certificates come from.
@@ -160,7 +171,12 @@ impl Drop for Entry {
 impl Certificates {
     /// An empty cache. Fetches run on `runtime`, regardless of the caller's runtime.
     pub fn new(ca: Arc<dyn CaClient>, config: Config, runtime: Handle) -> Self {
-        Self::with_clock(ca, config, runtime, Arc::new(SystemTime::now))
+        Self::with_signer(Signer::Ca(ca), config, runtime)
+    }
+
+    /// Like [`Self::new`], for either kind of signer.
+    pub fn with_signer(signer: Signer, config: Config, runtime: Handle) -> Self {
+        Self::with_clock(signer, config, runtime, Arc::new(SystemTime::now))
     }
 
     /// The checker that enforces CRLs, if any are configured.
@@ -184,17 +200,12 @@ impl Certificates {
     }
 
     /// Like [`Self::new`], with a custom clock.
-    pub fn with_clock(
-        ca: Arc<dyn CaClient>,
-        config: Config,
-        runtime: Handle,
-        clock: Clock,
-    ) -> Self {
+    pub fn with_clock(signer: Signer, config: Config, runtime: Handle, clock: Clock) -> Self {
         let permits = config.concurrency.max(1);
         let background = permits.saturating_sub(RESERVED_FOR_WAITING).max(1);
         let certificates = Self {
             context: Arc::new(FetchContext {
-                ca,
+                signer,
                 config,
                 clock,
                 permits: Arc::new(Semaphore::new(permits)),
@@ -356,14 +367,25 @@ impl Certificates {
         let (publish, state) = watch::channel(CertificateState::Initializing);
         let waiting = Arc::new(Notify::new());
         let (renew, renewal) = watch::channel(Duration::ZERO);
-        let renewer = Renewer {
-            identity,
-            context: Arc::clone(&self.context),
-            waiting: Arc::clone(&waiting),
-            renewal,
-            publish,
+        let context = Arc::clone(&self.context);
+        let task = match context.signer.clone() {
+            Signer::Ca(ca) => {
+                let waiting = Arc::clone(&waiting);
+                let renewer = Renewer {
+                    identity,
+                    ca,
+                    context,
+                    waiting,
+                    renewal,
+                    publish,
+                };
+                self.spawn("certificate renewal", renewer.run())
+            }
+            Signer::Feed(feed) => self.spawn(
+                "certificate feed",
+                feed::follow(feed, identity, context, publish),
+            ),
         };
-        let task = self.spawn("certificate renewal", renewer.run());
         Entry {
             state,
             waiting,

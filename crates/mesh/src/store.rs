@@ -247,6 +247,15 @@ impl Store {
         self.workloads.local(namespace, service_account, name)
     }
 
+    /// The UIDs of this node's pods that have this identity. Istio's istiod sends none.
+    pub fn local_pod_uids(&self, identity: &SpiffeId) -> impl Iterator<Item = &crate::PodUid> {
+        let own = self
+            .workloads
+            .all_local()
+            .filter(move |workload| workload.identity == *identity);
+        own.filter_map(|workload| workload.pod_uid.as_deref())
+    }
+
     /// Whether a workload runs on this node.
     pub fn is_local(&self, workload: &Workload) -> bool {
         self.workloads.is_local(workload)

@@ -21,6 +21,6 @@ mod state;
 mod status;
 
 pub use self::class::managed_selector;
-pub use self::plan::{PodSettings, WaypointSettings};
+pub use self::plan::{ExternalSigner, PodSettings, WaypointSettings};
 pub use self::snapshot::tasks;
 pub use self::state::{IstiodPresence, Reconciler, WriteTask};

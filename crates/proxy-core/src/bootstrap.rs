@@ -1,11 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The startup steps of both proxies. Each spawns its tasks on the current runtime.
 
-use std::sync::Arc;
-
 use anyhow::{Context as _, anyhow};
 use identity::{
-    AuthenticatedChannel, Certificates, ControlPlane, ControlPlaneError, IstioCa, RootSource,
+    AuthenticatedChannel, Certificates, ControlPlane, ControlPlaneError, RootSource, Signer,
 };
 use ops::health::Readiness;
 use ops::metrics::Metrics;
@@ -30,11 +28,11 @@ pub fn install_metrics(component: &str, version: &str) -> anyhow::Result<Metrics
     Ok(metrics)
 }
 
-/// Starts the certificate manager, and the watchers of the CRL and root certificate files. `ca_client` decides whose
-/// certificates the proxy requests.
+/// Starts the certificate manager, and the watchers of the CRL and root certificate files. `signer` gets the configured CA,
+/// and decides whose certificates the proxy requests, and where.
 pub fn start_certificates(
     config: &CertificateConfig,
-    ca_client: impl FnOnce(ControlPlane) -> IstioCa,
+    signer: impl FnOnce(ControlPlane) -> Signer,
     metrics: &Metrics,
     readiness: &Readiness,
 ) -> anyhow::Result<Certificates> {
@@ -46,7 +44,7 @@ pub fn start_certificates(
         revocation: crl.as_ref().map(CrlWatcher::revocation),
         ..supervised_renewals()
     };
-    let certificates = Certificates::new(Arc::new(ca_client(ca)), settings, Handle::current());
+    let certificates = Certificates::with_signer(signer(ca), settings, Handle::current());
     certificate_metrics::register(metrics, certificates.clone());
     if let Some(crl) = crl {
         task::spawn("revocation list", crl.run(certificates.clone()));
@@ -92,6 +90,7 @@ pub fn spawn_xds_client(client: XdsClient) -> watch::Receiver<bool> {
 
 #[cfg(test)]
 mod tests {
+    use std::sync::Arc;
     use std::time::Duration;
 
     use identity::{BoxFuture, CaClient, CertificateError, CsrRequest};

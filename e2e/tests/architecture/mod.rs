@@ -17,15 +17,15 @@ use serde_json::Value;
 const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     (
         "ztunnel",
-        "linkerd-bridge proxy-core capture nftables hbone mesh xds http-client identity ops spiffe proto admin-api network-policy",
+        "spire linkerd-bridge proxy-core capture nftables hbone mesh xds http-client identity ops spiffe proto admin-api network-policy",
     ),
     (
         "waypoint",
-        "attributes linkerd-bridge l7-proxy l7-rules wasm wasm-fetch http-client proxy-core capture hbone mesh xds identity ops spiffe proto admin-api network-policy",
+        "spire attributes linkerd-bridge l7-proxy l7-rules wasm wasm-fetch http-client proxy-core capture hbone mesh xds identity ops spiffe proto admin-api network-policy",
     ),
     (
         "istiod-lite",
-        "linkerd-api linkerd-inject linkerd-policy multicluster model ca cluster kinds wasm-fetch http-client identity ops spiffe proto admin-api",
+        "spire linkerd-api linkerd-inject linkerd-policy multicluster model ca cluster kinds wasm-fetch http-client identity ops spiffe proto admin-api",
     ),
     (
         "redirect",
@@ -64,6 +64,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("linkerd-inject", "linkerd-policy kinds"),
     ("linkerd-policy", "kinds spiffe"),
     ("ca", "cluster kinds identity ops spiffe proto admin-api"),
+    ("spire", "capture identity spiffe proto"),
     ("cluster", "kinds"),
     ("hbone", "capture identity spiffe"),
     ("mesh", "spiffe proto admin-api network-policy"),

@@ -3,7 +3,7 @@
 
 use std::sync::Arc;
 
-use model::deployment::{Reconciler, WaypointSettings};
+use model::deployment::{ExternalSigner, Reconciler, WaypointSettings};
 use model::installation::Installation;
 use ops::task;
 use tokio::task::JoinHandle;
@@ -39,17 +39,17 @@ pub(super) fn start_replica_state(components: &Components) -> Vec<JoinHandle<()>
         drain.clone(),
     );
 
-    ca.ca.expect_replicas();
-    let replica = config.replica.clone();
-    let ca = ca.clone();
-    let drain = drain.clone();
-    let certificates =
-        async move { replica_sync::run(client, &namespace, &replica, ca, interval, drain).await };
+    let mut tasks = vec![task::spawn("plugin states", plugins)];
 
-    vec![
-        task::spawn("replica state", certificates),
-        task::spawn("plugin states", plugins),
-    ]
+    if let Some(ca) = ca.own().cloned() {
+        ca.ca.expect_replicas();
+        let replica = config.replica.clone();
+        let drain = drain.clone();
+        tasks.push(task::spawn("replica state", async move {
+            replica_sync::run(client, &namespace, &replica, ca, interval, drain).await
+        }));
+    }
+    tasks
 }
 
 /// Publishes the root certificates and the revocation lists in every namespace.
@@ -57,8 +57,13 @@ pub(super) fn start_root_configmaps(
     components: &Components,
     istiod: &IstiodDetector,
 ) -> anyhow::Result<()> {
-    let lists = components.config.ca.reads_crl.then_some(REVOCATION_LISTS);
-    for map in [ROOTS].into_iter().chain(lists) {
+    let maps: &[_] = match components.config.external_signer() {
+        None if components.config.ca.reads_crl => &[ROOTS, REVOCATION_LISTS],
+        None | Some(ExternalSigner::Spire { .. }) => &[ROOTS],
+        // istio-csr writes the roots itself.
+        Some(ExternalSigner::Ca { .. }) => &[],
+    };
+    for &map in maps {
         let Some((source, client)) = components.cluster.watch(root_configmaps::watches(map))?
         else {
             break;
@@ -67,7 +72,7 @@ pub(super) fn start_root_configmaps(
             map,
             source,
             client,
-            Arc::clone(&components.ca.ca),
+            components.ca.clone(),
             (components.leadership.clone(), istiod.clone()),
             Arc::clone(&components.state.index),
             components.drain.clone(),

@@ -83,7 +83,7 @@ pub(super) fn for_proxies(
         leadership,
         drain,
     } = components;
-    let callers = Authenticator::new(tokens, ca.clone());
+    let callers = Authenticator::new(tokens, ca.own().cloned());
 
     let discovery = XdsService::new(
         Arc::clone(&state.xds_cache),
@@ -113,7 +113,6 @@ pub(super) fn for_proxies(
         MachineServiceServer::from_arc(machines).max_decoding_message_size(MAX_MACHINE_REPORT_BYTES)
     });
     let certificates = CaService {
-        context: ca.clone(),
         callers,
         cluster_id: config.mesh.cluster_id.as_str().into(),
     };
@@ -154,6 +153,9 @@ pub(super) fn for_sidecars(
         drain,
         ..
     } = components;
+    let Some(ca) = ca.own() else {
+        return Ok(None);
+    };
     let Some((domain, sidecars)) = ca.ca.linkerd().zip(state.linkerd.as_ref()) else {
         return Ok(None);
     };

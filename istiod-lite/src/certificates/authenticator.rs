@@ -31,6 +31,10 @@ pub(crate) enum CallerError {
     Certificate(String),
     #[error("client certificate: WorkloadEntry {0:?}: it is revoked")]
     Revoked(String),
+    #[error(
+        "the mesh has an external signer, so the control plane issues no certificate and serves no machine"
+    )]
+    ExternalSigner,
     /// The caller has proved its account, but the WorkloadEntry that it names is not its own.
     #[error("{caller}: {denial}")]
     Entry {
@@ -53,6 +57,7 @@ impl CallerError {
             Self::Token(_) => "token",
             Self::Certificate(_) => "certificate",
             Self::Revoked(_) => "revoked",
+            Self::ExternalSigner => "external_signer",
             Self::Entry { .. } => "no_entry",
         }
     }
@@ -69,12 +74,17 @@ pub(crate) struct Authenticated {
 #[derive(Debug)]
 pub(crate) struct Authenticator {
     pub tokens: TokenSource,
-    context: CaContext,
+    /// `None` with an external signer.
+    context: Option<CaContext>,
 }
 
 impl Authenticator {
-    pub(crate) fn new(tokens: TokenSource, context: CaContext) -> Arc<Self> {
+    pub(crate) fn new(tokens: TokenSource, context: Option<CaContext>) -> Arc<Self> {
         Arc::new(Self { tokens, context })
+    }
+
+    pub(super) fn own_ca(&self) -> Result<&CaContext, CallerError> {
+        self.context.as_ref().ok_or(CallerError::ExternalSigner)
     }
 
     pub(crate) async fn authenticate(
@@ -103,7 +113,10 @@ impl Authenticator {
 
     /// Whether a machine's WorkloadEntry was deleted, or has changed its identity, since it was authenticated.
     pub(crate) fn is_removed_machine(&self, caller: &Caller) -> bool {
-        caller.pod().is_none() && self.context.own_identity(caller).is_err()
+        caller.pod().is_none()
+            && !self
+                .own_ca()
+                .is_ok_and(|ca| ca.own_identity(caller).is_ok())
     }
 
     async fn by_token(
@@ -124,8 +137,9 @@ impl Authenticator {
     }
 
     fn by_certificate(&self, peer: &TlsPeer, entry: &str) -> Result<Authenticated, CallerError> {
-        let ca = self.context.ca.active();
-        let revocation = self.context.ca.revocations().checker();
+        let context = self.own_ca()?;
+        let ca = context.ca.active();
+        let revocation = context.ca.revocations().checker();
         let verified = verify_client(
             &peer.certificates,
             ca.root_bundle_pem(),
@@ -140,7 +154,7 @@ impl Authenticator {
         })?;
 
         // Another trust domain may have the same root.
-        let own = self.context.authorizer.trust_domain();
+        let own = context.authorizer.trust_domain();
         if presented.trust_domain() != own.as_str() {
             let reason = format!("is for {presented}, not for the trust domain {own}");
             return Err(CallerError::Certificate(reason));
@@ -163,7 +177,7 @@ impl Authenticator {
             },
             node: None,
         };
-        match self.context.own_identity(&caller) {
+        match self.own_ca()?.own_identity(&caller) {
             Ok(_) => Ok(caller),
             Err(denial) => Err(CallerError::Entry {
                 caller: Box::new(caller),

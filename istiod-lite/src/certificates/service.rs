@@ -28,8 +28,6 @@ const CLUSTER_ID: &str = "clusterid";
 /// The certificate service.
 #[derive(Debug, Clone)]
 pub(crate) struct CaService {
-    /// The CA and its authorizer.
-    pub context: CaContext,
     /// Authenticates callers.
     pub callers: Arc<Authenticator>,
     /// The id of this cluster.
@@ -76,6 +74,9 @@ impl CsrError {
             }
             Self::Sign { error, .. } => {
                 Status::new(error.code(), "the certificate can't be signed")
+            }
+            Self::Caller(error @ CallerError::ExternalSigner) => {
+                Status::failed_precondition(error.to_string())
             }
             Self::Caller(error) if error.is_outage() => Status::unavailable(REVIEW_OUTAGE_MESSAGE),
             Self::Caller(_)
@@ -130,6 +131,7 @@ impl CaService {
         peer: Option<&TlsPeer>,
         request: &IstioCertificateRequest,
     ) -> Result<Vec<String>, CsrError> {
+        let context = self.callers.own_ca()?;
         let now = SystemTime::now();
         let caller = self.callers.authenticate(metadata, peer).await?.caller;
         let cluster = self.check_cluster(metadata)?;
@@ -141,7 +143,7 @@ impl CaService {
             }
             None => self.own_identity(&caller)?,
         };
-        let signed = self.context.ca.sign(
+        let signed = context.ca.sign(
             &request.csr,
             &identity,
             &caller,
@@ -159,7 +161,7 @@ impl CaService {
             }
         };
         if let Some(roots) = chain.last_mut() {
-            roots.push_str(self.context.index.read().extra_roots());
+            roots.push_str(context.index.read().extra_roots());
         }
         tracing::debug!(%caller, %identity, "certificate issued");
         Ok(chain)
@@ -178,7 +180,7 @@ impl CaService {
     }
 
     fn own_identity(&self, caller: &Caller) -> Result<SpiffeId, CsrError> {
-        let decision = self.context.own_identity(caller);
+        let decision = self.callers.own_ca()?.own_identity(caller);
         decision.map_err(|denial| CsrError::Denied {
             caller: Box::new(caller.clone()),
             denial: Box::new(denial),
@@ -192,7 +194,7 @@ impl CaService {
         })?;
         let CaContext {
             authorizer, index, ..
-        } = &self.context;
+        } = self.callers.own_ca()?;
         let decision = authorizer.may_impersonate(caller, &identity, &IndexedPods(&index.read()));
         decision.map_err(|denial| CsrError::Denied {
             caller: Box::new(caller.clone()),

@@ -7,7 +7,6 @@ use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 use std::time::Duration;
 
-use ca::ReloadableCa;
 use cluster::{Batch, Client, Event, Kind, Object, Source, WatchSpec};
 use model::index::Index;
 use model::wellknown::FIELD_MANAGER;
@@ -15,6 +14,7 @@ use ops::shutdown::DrainSignal;
 use parking_lot::RwLock;
 use serde_json::json;
 
+use crate::certificates::MeshCa;
 use crate::controllers::istiod_detector::IstiodDetector;
 use crate::controllers::leader::Leadership;
 
@@ -24,19 +24,19 @@ pub(crate) struct Distributed {
     pub name: &'static str,
     pub key: &'static str,
     /// The key's value. `None` while it is unknown.
-    content: fn(&ReloadableCa) -> Option<Arc<str>>,
+    content: fn(&MeshCa) -> Option<Arc<str>>,
 }
 
 pub(crate) const ROOTS: Distributed = Distributed {
     name: "istio-ca-root-cert",
     key: "root-cert.pem",
-    content: |ca| Some(ca.active().root_bundle_pem().into()),
+    content: |ca| ca.roots().map(Arc::from),
 };
 
 pub(crate) const REVOCATION_LISTS: Distributed = Distributed {
     name: "istio-ca-crl",
     key: ca::revocation::CRL_FILE,
-    content: |ca| ca.revocations().pem(),
+    content: |ca| ca.own()?.ca.revocations().pem(),
 };
 
 /// Marks the ConfigMap as mesh configuration for Istio's own tools.
@@ -59,7 +59,7 @@ pub(crate) async fn run(
     map: Distributed,
     mut source: Source,
     client: Client,
-    ca: Arc<ReloadableCa>,
+    ca: MeshCa,
     (leadership, istiod): (Leadership, IstiodDetector),
     index: Arc<RwLock<Index>>,
     drain: DrainSignal,

@@ -9,14 +9,14 @@ use std::sync::atomic::Ordering;
 use std::time::{Duration, SystemTime};
 
 use aws_lc_rs::aead::LessSafeKey;
-use ca::ReloadableCa;
-use ca::signing::Ca;
+use ca::SharedSecret;
 use ops::shutdown::DrainSignal;
 use tokio::sync::mpsc;
 use tokio::task::{JoinHandle, spawn_blocking};
 use tokio::time::{Instant, sleep_until};
 
 use super::{SharedState, remote, values};
+use crate::certificates::MeshCa;
 use crate::config::{Config, SourceConfig};
 use crate::inputs::exchange::Returned;
 use crate::inputs::sealed::{self, SealContext, SealedCopies};
@@ -35,7 +35,7 @@ const EXPORT_BYTES_PER_SECOND: f64 = (256 << 10) as f64;
 
 pub(crate) struct CopyKeeper {
     state: SharedState,
-    ca: Arc<ReloadableCa>,
+    ca: MeshCa,
     /// Names this control plane, because other revisions and clusters may have the same CA.
     key_purpose: String,
     validity: Validity,
@@ -43,9 +43,9 @@ pub(crate) struct CopyKeeper {
     polled_in: Option<String>,
     keys: SealedCopies,
     exports: SealedCopies,
-    /// When all copies were last renewed, and under which CA.
+    /// When all copies were last renewed, and with which secret.
     renewed_at: Instant,
-    signer: Ca,
+    secret: SharedSecret,
     next_keys: Instant,
     /// When the last update began. The values that it saw were current then.
     keys_read_at: SystemTime,
@@ -55,16 +55,12 @@ pub(crate) struct CopyKeeper {
 }
 
 impl CopyKeeper {
-    pub(crate) fn new(
-        state: SharedState,
-        ca: Arc<ReloadableCa>,
-        validity: Validity,
-        config: &Config,
-    ) -> Self {
+    pub(crate) fn new(state: SharedState, ca: MeshCa, validity: Validity, config: &Config) -> Self {
         let namespace = &config.installation.namespace;
         let name = config.installation.name("input-copies");
         let is_polled = matches!(config.source, SourceConfig::Kubernetes(_));
         let now = Instant::now();
+        let [secret, _] = ca.shared_secrets();
         Self {
             state,
             key_purpose: format!("{}/{namespace}/{name}", config.mesh.cluster_id),
@@ -73,7 +69,7 @@ impl CopyKeeper {
             keys: SealedCopies::new(Document::Keys),
             exports: SealedCopies::new(Document::Remotes),
             renewed_at: now,
-            signer: ca.desired(),
+            secret,
             ca,
             next_keys: now,
             keys_read_at: SystemTime::now(),
@@ -135,8 +131,8 @@ impl CopyKeeper {
             || remote::unknown_clusters(&self.state) != UnknownClusters::default()
     }
 
-    fn key(&self, signer: &Ca) -> LessSafeKey {
-        LessSafeKey::new(signer.derive_key(&self.key_purpose))
+    fn key(&self, secret: &SharedSecret) -> LessSafeKey {
+        LessSafeKey::new(secret.derive_key(&self.key_purpose))
     }
 
     /// The ids of the copies that are new and authentic, and their valid values.
@@ -145,7 +141,7 @@ impl CopyKeeper {
         let mut copies: BTreeMap<_, _> = copies.into_iter().filter_map(with_id).collect();
         copies.retain(|id, _| self.state.copies.is_new(*id));
 
-        let keys = [self.ca.desired(), self.ca.active()].map(|signer| self.key(&signer));
+        let keys = self.ca.shared_secrets().map(|secret| self.key(&secret));
         let validity = self.validity;
         let opening = spawn_blocking(move || {
             let mut ids = Vec::new();
@@ -189,17 +185,17 @@ impl CopyKeeper {
     fn seal(&mut self, adopted: &BTreeSet<Input>) {
         let now = Instant::now();
         // A replica that starts during a rotation has only the new key.
-        let signer = self.ca.desired();
+        let [secret, _] = self.ca.shared_secrets();
         let interval = self.validity.refresh_interval().max(CHECK_INTERVAL);
-        if now >= self.renewed_at + interval || !signer.same_signer(&self.signer) {
+        if now >= self.renewed_at + interval || secret != self.secret {
             self.renewed_at = now;
-            self.signer = signer;
+            self.secret = secret;
             self.keys.expire();
             self.exports.expire();
             self.exports_version = None;
         }
         let context = SealContext {
-            key: &self.key(&self.signer),
+            key: &self.key(&self.secret),
             unknown: &self.state.unknown_inputs,
             adopted,
             now,

@@ -85,7 +85,10 @@ async fn no_field_of_the_stored_exports_is_dropped() {
 
 fn open(copy: &str, ca: &str, now: SystemTime) -> Vec<StoredInput> {
     let ca = Ca::from_directory(&path(ca), CertLifetimes::default(), now).unwrap();
-    let key = LessSafeKey::new(ca.derive_key("Kubernetes/istio-system/input-copies"));
+    let key = LessSafeKey::new(
+        ca.shared_secret()
+            .derive_key("Kubernetes/istio-system/input-copies"),
+    );
 
     let copy = std::fs::read(path("tests/fixtures/v3").join(copy)).unwrap();
     sealed::open(&key, copy).unwrap()

@@ -88,12 +88,12 @@ struct Webhook {
 pub(crate) fn start(
     config: &Config,
     support: Option<&Support>,
-    context: &CaContext,
+    context: Option<&CaContext>,
     client: Option<Client>,
     certificate: &Arc<ServingCertResolver>,
     drain: &DrainSignal,
 ) -> anyhow::Result<Option<SocketAddr>> {
-    let Some(support) = support else {
+    let Some((support, context)) = support.zip(context) else {
         return Ok(None);
     };
     let address = config.linkerd_injector;

@@ -442,6 +442,7 @@ fn handover_messages() {
         pid: 7,
         build: text("b"),
         netns: netns(),
+        certified: Vec::new(),
     };
     check(
         request(Kind::Hello(hello)),

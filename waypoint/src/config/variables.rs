@@ -60,6 +60,11 @@ pub const VARIABLES: &[Variable] = &[
         "file, PEM text, or SYSTEM",
     ),
     variable(
+        "SPIRE_SOCKET",
+        "",
+        "path of the SPIRE agent's Workload API; if set, the certificate comes from there and not from CA_ADDRESS",
+    ),
+    variable(
         "AUTH_TOKEN",
         "./var/run/secrets/tokens/istio-token",
         "file with the service account token",

@@ -160,6 +160,7 @@ impl HotRestart {
             }
         }
         let source = HandoverState {
+            certificates: state.certificates.clone(),
             proxies: Arc::clone(&state.proxies),
             predecessors: Arc::clone(&self.predecessors),
             admin_servers: Arc::clone(&self.admin_servers),
@@ -360,6 +361,7 @@ impl DrainState {
 
 /// The state that is handed over to a successor.
 struct HandoverState {
+    certificates: Certificates,
     proxies: Arc<Proxies>,
     predecessors: Arc<Predecessors>,
     admin_servers: SharedAdminServers,
@@ -387,6 +389,17 @@ impl HandoverSource for HandoverState {
             *self.transfer_channel.lock() = Some(ours);
         }
         Ok(sockets)
+    }
+
+    fn certified(&self) -> Vec<spiffe::SpiffeId> {
+        let identities = self
+            .certificates
+            .states()
+            .into_iter()
+            .map(|status| status.identity);
+        identities
+            .filter(|identity| self.certificates.cached(identity).is_some())
+            .collect()
     }
 
     fn pause_pods(&self) {

@@ -121,6 +121,16 @@ pub const VARIABLES: &[Variable] = &[
     variable("ALT_CA_HOSTNAME", "", "another server name to accept"),
     variable("CA_HEADER_*", "", "additional gRPC headers (secret)"),
     variable(
+        "SPIRE_ADMIN_SOCKET",
+        "",
+        "path of the SPIRE agent's Delegated Identity API; if set, certificates come from there and not from CA_ADDRESS",
+    ),
+    variable(
+        "HOST_PROC",
+        "/host/proc",
+        "the node's /proc, for the processes that the SPIRE agent attests",
+    ),
+    variable(
         "AUTH_TOKEN",
         "./var/run/secrets/tokens/istio-token",
         "file or literal token (secret)",

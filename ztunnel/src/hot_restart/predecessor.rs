@@ -12,6 +12,7 @@ use capture::NetnsId;
 use capture::seqpacket::SeqPacket;
 use mesh::PodUid;
 use proto::handover::{Hello, request, response};
+use spiffe::SpiffeId;
 use tokio::sync::Mutex;
 use tracing::{info, warn};
 
@@ -24,6 +25,8 @@ pub(crate) struct Predecessor {
     request_lock: Mutex<()>,
     pid: u32,
     netns: Option<NetnsId>,
+    /// See [`wire::identity_hash`].
+    certified: Vec<u64>,
     replaced: AtomicBool,
 }
 
@@ -59,12 +62,24 @@ impl Predecessor {
             request_lock: Mutex::new(()),
             pid: peer.pid,
             netns: wire::netns_of(peer.netns),
+            certified: peer.certified,
             replaced: AtomicBool::new(false),
         }))
     }
 
     pub(crate) fn pid(&self) -> u32 {
         self.pid
+    }
+
+    /// Whether it had a valid certificate of this identity when this process started. Releases up to 0.2.0 report none.
+    pub(crate) fn has_certificate(&self, identity: &SpiffeId) -> bool {
+        self.certified.contains(&wire::identity_hash(identity))
+    }
+
+    /// Waits until it closes the channel. Before the takeover, it sends nothing without a request.
+    pub(crate) async fn exited(&self) {
+        let _lock = self.request_lock.lock().await;
+        let _closed = wire::receive(&self.channel).await;
     }
 
     /// Whether the predecessor runs in `netns`, and so has the same admin ports.

@@ -35,6 +35,8 @@ pub(crate) trait HandoverSource: Send + Sync {
     fn listeners(&self, uid: &PodUid, netns: NetnsId) -> io::Result<NamedSockets>;
     /// Duplicates the admin listeners and the channels to earlier processes, and adds a channel for connections.
     fn admin_listeners(&self) -> io::Result<NamedSockets>;
+    /// The identities for which this process has a valid certificate.
+    fn certified(&self) -> Vec<spiffe::SpiffeId>;
     /// Stops accepting on the pods' listeners.
     fn pause_pods(&self);
     /// Stops accepting on the admin listeners.
@@ -136,7 +138,7 @@ impl HandoverServer {
     ) -> Result<u32, HandoverFailure> {
         let Hello {
             pid, build, netns, ..
-        } = match self.handshake(channel).await {
+        } = match self.handshake(channel, source).await {
             Ok(hello) => hello,
             Err(error) => {
                 // Best effort: send the reason to the peer.
@@ -190,7 +192,11 @@ impl HandoverServer {
         }
     }
 
-    async fn handshake(&self, channel: &SeqPacket) -> Result<Hello, HandoverError> {
+    async fn handshake(
+        &self,
+        channel: &SeqPacket,
+        source: &dyn HandoverSource,
+    ) -> Result<Hello, HandoverError> {
         let own_uid = nix::unistd::geteuid().as_raw();
         let peer_uid = channel.peer_uid().map_err(|cause| HandoverError::Io {
             operation: "reading the peer's credentials",
@@ -203,7 +209,15 @@ impl HandoverServer {
         let HandoverRequest::Hello(peer) = wire::read_request(&packet)? else {
             return Err(malformed("expected a hello"));
         };
-        let hello = response::Kind::Hello(self.hello.clone());
+        let hello = response::Kind::Hello(Hello {
+            certified: source
+                .certified()
+                .iter()
+                .take(wire::MAX_CERTIFIED)
+                .map(wire::identity_hash)
+                .collect(),
+            ..self.hello.clone()
+        });
         wire::respond(channel, hello).await?;
         Ok(peer)
     }

@@ -22,6 +22,13 @@ pub(super) const VERSION: u32 = 1;
 /// Timeout for sending a message or waiting for a reply.
 pub(super) const IO_TIMEOUT: Duration = Duration::from_secs(5);
 const MAX_PACKET_SIZE: usize = 64 * 1024;
+/// How many identities a hello lists. They fill half of a packet.
+pub(super) const MAX_CERTIFIED: usize = 4096;
+
+/// Stands for an identity in a hello.
+pub(super) fn identity_hash(identity: &spiffe::SpiffeId) -> u64 {
+    xxhash_rust::xxh64::xxh64(identity.as_str().as_bytes(), 0)
+}
 
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum HandoverError {
@@ -62,6 +69,7 @@ pub(super) enum HandoverRequest {
 pub(crate) fn hello() -> io::Result<Hello> {
     let netns = Netns::current()?.id();
     Ok(Hello {
+        certified: Vec::new(),
         version: VERSION,
         pid: std::process::id(),
         build: format!(

@@ -97,6 +97,26 @@ async fn no_connection_is_refused_during_hot_restarts() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn a_successor_without_certificates_waits_until_the_predecessor_exits() {
+    let (mut node, _agent) = Node::start(vec![]).await;
+    echoes(&mut node.connect().unwrap(), b"before").unwrap();
+
+    let mut successor = node.start_successor("log2", &[("CA_ADDRESS", "https://127.0.0.1:1")]);
+    successor.wait_for_log("failures=2").await;
+    assert!(
+        !successor.log().contains("node agent"),
+        "{}",
+        successor.log()
+    );
+    echoes(&mut node.connect().unwrap(), b"meanwhile").unwrap();
+
+    node.terminate();
+    assert!(node.exited().await.success());
+    successor.wait_for_log("connected to the node agent").await;
+    successor.kill();
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn the_predecessor_resumes_if_the_successor_dies() {
     let (mut node, _agent) = Node::start(vec![]).await;
     let mut before = node.connect().unwrap();

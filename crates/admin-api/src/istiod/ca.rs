@@ -29,6 +29,9 @@ pub struct CaReport {
     pub revocation: RevocationReport,
     #[serde(skip_serializing_if = "Option::is_none")]
     pub linkerd: Option<LinkerdReport>,
+    /// Whether `location` is an external signer. `can_sign` and `signer` are then about the control plane's own certificate.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub external: bool,
 }
 
 /// The revocation lists that are enforced and distributed.

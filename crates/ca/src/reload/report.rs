@@ -89,6 +89,7 @@ pub(super) fn of_ca(
         },
         revocation: RevocationReport::default(),
         linkerd: None,
+        external: false,
     }
 }
 

@@ -17,26 +17,39 @@ use tokio::sync::{Notify, OwnedSemaphorePermit, Semaphore, watch};
 use tokio::time::Instant;
 use zeroize::Zeroizing;
 
-use super::{CertificateState, Clock, Config};
+use super::{CertificateState, Clock, Config, Signer};
 use crate::certificate::{csr, generate_key};
 use crate::directory::RestoreError;
-use crate::{CaClient, CertificateError, CsrRequest, WorkloadCertificate};
+use crate::{CaClient, CertificateError, CsrRequest, PeerRole, WorkloadCertificate};
 
 /// The longest sleep before the wall clock is read again, so that renewal follows soon after a suspend or a clock step.
 const CLOCK_CHECK_INTERVAL: Duration = Duration::from_secs(60);
 
 /// State shared by all renewal tasks.
 pub(super) struct FetchContext {
-    pub(super) ca: Arc<dyn CaClient>,
+    pub(super) signer: Signer,
     pub(super) config: Config,
     pub(super) clock: Clock,
     pub(super) permits: Arc<Semaphore>,
     pub(super) background_permits: Arc<Semaphore>,
 }
 
+impl FetchContext {
+    pub(super) fn with_revocation(
+        &self,
+        certificate: WorkloadCertificate,
+    ) -> Arc<WorkloadCertificate> {
+        Arc::new(match &self.config.revocation {
+            Some(revocation) => certificate.with_revocation(revocation.clone()),
+            None => certificate,
+        })
+    }
+}
+
 /// The renewal task of one identity.
 pub(super) struct Renewer {
     pub(super) identity: SpiffeId,
+    pub(super) ca: Arc<dyn CaClient>,
     pub(super) context: Arc<FetchContext>,
     pub(super) waiting: Arc<Notify>,
     pub(super) renewal: watch::Receiver<Duration>,
@@ -147,31 +160,32 @@ impl Renewer {
             ttl: self.context.config.ttl,
         };
         let timeout = self.context.config.fetch_timeout;
-        let chain = tokio::time::timeout(timeout, self.context.ca.sign(request))
+        let chain = tokio::time::timeout(timeout, self.ca.sign(request))
             .await
             .map_err(|_| CertificateError::TimedOut {
+                ca: self.ca.name().to_owned(),
                 identity: self.identity.clone(),
                 after: timeout,
             })??;
         let certificate =
             WorkloadCertificate::from_parts(Some(&self.identity), &chain, key.serialized_der())?;
         // An invalid certificate must not replace one that can still authenticate the next request.
-        if let Some(directory) = self.context.ca.output()
+        if let Some(directory) = self.ca.output()
             && certificate.is_valid()
             && let Err(error) = directory.store(&certificate, &Zeroizing::new(key.serialize_pem()))
         {
             let path = directory.0.display();
             tracing::error!(%path, %error, "failed to store the certificate; renewal stops when the stored one expires");
         }
-        Ok(self.with_revocation(certificate))
+        Ok(self.context.with_revocation(certificate))
     }
 
     /// Publishes the certificate that an earlier process stored, if it is still valid.
     fn restore(&self) -> Option<Arc<WorkloadCertificate>> {
-        let directory = self.context.ca.output()?;
+        let directory = self.ca.output()?;
         let restored = directory.restore(&self.identity).transpose()?;
         let verified = restored.and_then(|certificate| -> Result<_, RestoreError> {
-            let certificate = self.with_revocation(certificate);
+            let certificate = self.context.with_revocation(certificate);
             certificate.valid_path().map_err(Box::new)?;
             Ok(certificate)
         });
@@ -188,13 +202,6 @@ impl Renewer {
                 None
             }
         }
-    }
-
-    fn with_revocation(&self, certificate: WorkloadCertificate) -> Arc<WorkloadCertificate> {
-        Arc::new(match &self.context.config.revocation {
-            Some(revocation) => certificate.with_revocation(revocation.clone()),
-            None => certificate,
-        })
     }
 
     fn publish_available(
@@ -246,8 +253,9 @@ impl FetchDeadline {
     }
 }
 
-/// Rejects a new certificate that has already expired, or that is not valid yet while the current one is.
-fn check_validity(
+/// Rejects a new certificate that has already expired, that is not valid yet while the current one is, or whose chain peers
+/// would reject. Only the mesh's own CA checks its chain beforehand.
+pub(super) fn check_validity(
     fresh: Arc<WorkloadCertificate>,
     current: Option<&WorkloadCertificate>,
     now: SystemTime,
@@ -267,6 +275,15 @@ fn check_validity(
             identity: fresh.identity().clone(),
             not_before: fresh.not_before().into(),
         });
+    }
+
+    for role in [PeerRole::Client, PeerRole::Server] {
+        fresh
+            .build_path(role)
+            .map_err(|cause| CertificateError::Unverifiable {
+                identity: fresh.identity().clone(),
+                cause,
+            })?;
     }
     Ok(fresh)
 }

@@ -90,7 +90,7 @@ impl Fixture {
             ..Config::default()
         };
         let certificates = Certificates::with_clock(
-            Arc::clone(&ca) as Arc<dyn CaClient>,
+            identity::Signer::Ca(Arc::clone(&ca) as _),
             config,
             Handle::current(),
             node_offset.clock(),

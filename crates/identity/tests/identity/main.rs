@@ -2,6 +2,7 @@
 //! Integration tests of `identity`. One module for each suite.
 
 mod clock;
+mod feed;
 mod istiod;
 mod revocation;
 mod rotation;

@@ -122,7 +122,7 @@ fn set_up(behavior: CaBehavior) -> (Certificates, Arc<FakeCa>, Clock) {
         ..Config::default()
     };
     let certificates = Certificates::with_clock(
-        Arc::clone(&ca) as Arc<dyn CaClient>,
+        identity::Signer::Ca(Arc::clone(&ca) as _),
         config,
         Handle::current(),
         Arc::clone(&clock),

@@ -165,6 +165,10 @@ impl WorkloadIndex {
         })
     }
 
+    pub(super) fn all_local(&self) -> impl Iterator<Item = &Arc<Workload>> {
+        self.local_by_name.values().flatten()
+    }
+
     pub(super) fn iter(&self) -> impl Iterator<Item = &Arc<Workload>> {
         self.by_uid.iter().map(|ByUid(workload)| workload)
     }

@@ -2,6 +2,7 @@
 //! Renders the Kubernetes objects of a waypoint or a gateway from its Gateway and the controller's settings. No I/O.
 
 use std::collections::BTreeMap;
+use std::path::PathBuf;
 
 use kinds::parse::{check_label, check_subdomain};
 use kinds::{Kind, ObjectKey};
@@ -71,6 +72,17 @@ pub struct PodSettings {
     pub compliance_policy: Option<String>,
     /// The other trust domains whose clients the proxies accept.
     pub remote_trust_domains: spiffe::RemoteTrustDomains,
+    /// `None` if the control plane signs.
+    pub external_signer: Option<ExternalSigner>,
+}
+
+/// What issues the mesh's certificates in place of the control plane.
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub enum ExternalSigner {
+    /// A server of Istio's certificate service, such as istio-csr.
+    Ca { address: String },
+    /// The node's SPIRE agent. The CSI driver provides the directory of the Workload API's socket.
+    Spire { socket: PathBuf, csi_driver: String },
 }
 
 impl PodSettings {
@@ -91,6 +103,27 @@ impl PodSettings {
             let secrets = self.pull_secrets.iter();
             pod["imagePullSecrets"] = secrets.map(|name| json!({"name": name})).collect();
         }
+        if let Some(ExternalSigner::Spire { socket, csi_driver }) = &self.external_signer {
+            append(
+                &mut pod["volumes"],
+                json!({"name": "spire", "csi": {"driver": csi_driver, "readOnly": true}}),
+            );
+            let container = &mut pod["containers"][0];
+            append(
+                &mut container["volumeMounts"],
+                json!({"name": "spire", "mountPath": socket.parent(), "readOnly": true}),
+            );
+            append(
+                &mut container["env"],
+                json!({"name": "SPIRE_SOCKET", "value": socket}),
+            );
+        }
+    }
+}
+
+fn append(list: &mut Value, item: Value) {
+    if let Some(list) = list.as_array_mut() {
+        list.push(item);
     }
 }
 
@@ -468,9 +501,13 @@ fn adapt_to_linkerd(template: &mut Value, role: Role) {
 }
 
 fn container(common: &CommonMetadata, settings: &WaypointSettings) -> Value {
+    let ca_address = match &settings.pods.external_signer {
+        Some(ExternalSigner::Ca { address }) => address,
+        _ => &settings.control_plane,
+    };
     let literal = [
         ("GATEWAY_NAME", common.gateway.as_str()),
-        ("CA_ADDRESS", &settings.control_plane),
+        ("CA_ADDRESS", ca_address),
         ("XDS_ADDRESS", &settings.control_plane),
         ("CA_ROOT_CA", &format!("{ROOTS_DIR}/root-cert.pem")),
         ("XDS_ROOT_CA", &format!("{ROOTS_DIR}/root-cert.pem")),

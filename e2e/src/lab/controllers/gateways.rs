@@ -94,6 +94,7 @@ fn programmed(snapshot: &Snapshot, gateway: &Value) -> Value {
 fn settings(cluster: Cluster) -> WaypointSettings {
     WaypointSettings {
         pods: PodSettings {
+            external_signer: None,
             compliance_policy: None,
             remote_trust_domains: spiffe::RemoteTrustDomains::default(),
             image: "culvert/waypoint".to_owned(),

@@ -9,6 +9,7 @@ use super::*;
 fn settings() -> WaypointSettings {
     WaypointSettings {
         pods: plan::PodSettings {
+            external_signer: None,
             compliance_policy: None,
             remote_trust_domains: spiffe::RemoteTrustDomains::default(),
             image: "registry.example/waypoint:1".to_owned(),
