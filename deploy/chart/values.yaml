@@ -37,6 +37,19 @@ clusterDomain: ""
 # The SPIFFE trust domain. Default: `cluster.local`. A root certificate is issued for one trust domain, so a change needs a
 # new root.
 trustDomain: ""
+# What issues the mesh's certificates (docs/guides/certificates.md).
+signer:
+  # built-in, istio-csr or spire. With the last two, the control plane has no CA.
+  type: built-in
+  istioCsr:
+    # Default: cert-manager-istio-csr.cert-manager.svc:443.
+    address: ""
+  spire:
+    # The agent's admin socket on each node, for ztunnel. Default: /run/spire/agent/sockets/csi.spiffe.io/admin/admin.sock.
+    adminSocket: ""
+    # The driver that gives pods the Workload API, and the socket's name in its volume. Default: csi.spiffe.io, spire-agent.sock.
+    csiDriver: ""
+    socketName: ""
 # This cluster's name in a multicluster mesh. Default: `Kubernetes`.
 clusterId: ""
 # The network of this cluster's pods. The label topology.istio.io/network of the namespace istio-system must be the same.

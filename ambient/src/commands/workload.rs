@@ -466,6 +466,16 @@ impl BootstrapArgs {
                 .items(&format!("{path}/pods?labelSelector=app%3D{app}&limit=1"))
         };
         let (ztunnel, istiod) = (pods("ztunnel")?, pods("istiod")?);
+        if literal(&istiod, "EXTERNAL_CA_ADDRESS")
+            .or(literal(&istiod, "SPIRE_SOCKET"))
+            .is_some()
+        {
+            return Err(failure(
+                "the control plane",
+                "has an external signer, and a machine needs signer.type=built-in",
+            ));
+        }
+
         let server = literal(&ztunnel, "XDS_ADDRESS")
             .and_then(|address| address.trim_start_matches("https://").split(':').next());
         let others = [

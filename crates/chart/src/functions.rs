@@ -20,7 +20,7 @@ const GROUPS: [(Group, &str); 4] = [
     ),
     (
         on_text,
-        "b64enc contains lower nindent quote replace splitList splitn trimPrefix upper",
+        "b64enc contains lower nindent quote replace splitList splitn trimPrefix trimSuffix upper",
     ),
     (
         on_lists,

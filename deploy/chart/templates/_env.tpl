@@ -51,6 +51,13 @@ whose entries replace those of the same name. They come last, so that they can r
 {{- with (.Values.capture).trafficExclusionNamespaces }}
 - {name: TRAFFIC_EXCLUSION_NAMESPACES, value: {{ join "," . | quote }}}
 {{- end }}
+{{- with .settings.externalCa }}
+- {name: EXTERNAL_CA_ADDRESS, value: {{ quote . }}}
+{{- end }}
+{{- with .settings.spire }}
+- {name: SPIRE_SOCKET, value: "/var/run/secrets/workload-spiffe-uds/{{ .socketName }}"}
+- {name: SPIRE_CSI_DRIVER, value: {{ quote .csiDriver }}}
+{{- end }}
 {{- if .Values.istiod.watchSecrets }}
 - {name: WATCH_SECRETS, value: "true"}
 {{- end }}
@@ -110,7 +117,10 @@ whose entries replace those of the same name. They come last, so that they can r
 {{- end }}
 
 {{- define "culvert.env.ztunnel" }}
-- {name: CA_ADDRESS, value: "istiod{{ .settings.suffix }}.istio-system.svc:15012"}
+- {name: CA_ADDRESS, value: {{ .settings.externalCa | default (print "istiod" .settings.suffix ".istio-system.svc:15012") | quote }}}
+{{- with .settings.spire }}
+- {name: SPIRE_ADMIN_SOCKET, value: "/var/run/spire-admin/{{ .adminName }}"}
+{{- end }}
 - {name: XDS_ADDRESS, value: "istiod{{ .settings.suffix }}.istio-system.svc:15012"}
 - {name: CA_ROOT_CA, value: /var/run/secrets/istio/root-cert.pem}
 - {name: XDS_ROOT_CA, value: /var/run/secrets/istio/root-cert.pem}

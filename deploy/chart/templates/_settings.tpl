@@ -65,7 +65,22 @@ release replaces with its own. */ -}}
 {{- $trustDomains := list }}
 {{- range $cluster, $domain := (.Values.multiCluster).trustDomains }}{{ $trustDomains = append $trustDomains (print $cluster "=" $domain) }}{{ end }}
 
+{{- $signer := (.Values.signer).type | default "built-in" }}
+{{- if and (ne $signer "built-in") (.Values.linkerd).enabled }}
+{{- fail "linkerd.enabled needs signer.type=built-in: the control plane signs with Linkerd's issuer" }}
+{{- end }}
+{{- $adminSocket := ((.Values.signer).spire).adminSocket | default "/run/spire/agent/sockets/csi.spiffe.io/admin/admin.sock" }}
+{{- $adminName := splitList "/" $adminSocket | last }}
+{{- $spire := dict
+  "adminDir" (trimSuffix (print "/" $adminName) $adminSocket)
+  "adminName" $adminName
+  "csiDriver" (((.Values.signer).spire).csiDriver | default "csi.spiffe.io")
+  "socketName" (((.Values.signer).spire).socketName | default "spire-agent.sock") }}
+{{- $istioCsr := ((.Values.signer).istioCsr).address | default "cert-manager-istio-csr.cert-manager.svc:443" }}
+
 {{- dict
+  "externalCa" (eq $signer "istio-csr" | ternary $istioCsr "")
+  "spire" (eq $signer "spire" | ternary $spire dict)
   "suffix" ($sideBySide | ternary "-culvert" "")
   "labelledNodes" (and $sideBySide (not .Values.allNodes))
   "revisions" (join "," $revisions)
@@ -103,6 +118,13 @@ WARNING: devices has no effect without l2announcements.enabled
 {{- if .Values.k8sClientRateLimit }}
 WARNING: k8sClientRateLimit has no effect: the agents do not limit their requests
 {{- end }}
+{{- range $group, $type := dict "istioCsr" "istio-csr" "spire" "spire" }}
+{{- range $key, $value := get ($.Values.signer | default dict) $group | default dict }}
+{{- if and $value (ne ($.Values.signer.type | default "") $type) }}
+WARNING: signer.{{ $group }}.{{ $key }} has no effect without signer.type={{ $type }}
+{{- end }}
+{{- end }}
+{{- end }}
 {{- $istiod := .Values.istiod }}
 {{- if $istiod.autoscaleEnabled }}
 {{- if ne (int $istiod.replicas) 2 }}
@@ -121,7 +143,7 @@ WARNING: gatewayClasses.{{ $class }} is none of the built-in classes istio, isti
 {{- $supported := list "imagePullSecrets" "imagePullPolicy" "defaultNodeSelector" "defaultTolerations" "priorityClassName" "proxy.clusterDomain" "multiCluster.clusterName" }}
 {{- if (.Values.multiCluster).enabled }}{{ $supported = append $supported "network" }}{{ end }}
 {{- $platforms := list "eks" "gke" "aks" "k3s" "k3d" "microk8s" "minikube" "openshift" }}
-{{- $instead := dict "platform" (print "one of " (join ", " $platforms)) "hub" "image.registry" "tag" "image.tag" "trustDomain" "trustDomain" "network" "network, or set multiCluster.enabled" "multiCluster.enabled" "multiCluster.enabled" "logging" "logLevel" "defaultResources" "requests and limits of istiod, cni and ztunnel" }}
+{{- $instead := dict "platform" (print "one of " (join ", " $platforms)) "caAddress" "signer.type=istio-csr and signer.istioCsr.address" "hub" "image.registry" "tag" "image.tag" "trustDomain" "trustDomain" "network" "network, or set multiCluster.enabled" "multiCluster.enabled" "multiCluster.enabled" "logging" "logLevel" "defaultResources" "requests and limits of istiod, cni and ztunnel" }}
 {{- $given := dict }}
 {{- range $key, $value := .Values.global }}
 {{- if and (has $key (list "proxy" "multiCluster")) (kindIs "map" $value) }}

@@ -178,12 +178,21 @@ metadata:
   namespace: istio-system
   labels: {app: istiod}
 rules:
+{{- if or $settings.externalCa $settings.spire }}
+# The key that seals the proxies' copies of the control plane's inputs.
+- apiGroups: [""]
+  resources: [secrets]
+  resourceNames: [istiod-lite-sealing-key]
+  verbs: [get]
+# It is created once. RBAC cannot restrict `create` by resource name.
+{{- else }}
 # The CA: `cacerts` is a plugged-in intermediate CA, `istio-ca-secret` the self-signed root. Secrets are never listed.
 - apiGroups: [""]
   resources: [secrets]
   resourceNames: [cacerts, istio-ca-secret]
   verbs: [get]
 # The self-signed root is created once. RBAC cannot restrict `create` by resource name.
+{{- end }}
 - apiGroups: [""]
   resources: [secrets]
   verbs: [create]
@@ -441,6 +450,11 @@ spec:
         {{- if .Values.istiod.jwksResolverExtraRootCA }}
         - {name: jwks-extra-roots, mountPath: /cacerts, readOnly: true}
         {{- end }}
+        {{- if $settings.externalCa }}
+        - {name: serving-cert, mountPath: /var/run/secrets/istiod/tls, readOnly: true}
+        {{- else if $settings.spire }}
+        - {name: spire, mountPath: /var/run/secrets/workload-spiffe-uds, readOnly: true}
+        {{- end }}
         {{- range .Values.istiod.volumeMounts }}
         - {{ toJson . }}
         {{- end }}
@@ -452,6 +466,17 @@ spec:
       - name: jwks-extra-roots
         downwardAPI:
           items: [{path: extra.pem, fieldRef: {fieldPath: "metadata.annotations['culvert.io/jwks-extra-roots']"}}]
+      {{- end }}
+      {{- if $settings.externalCa }}
+      # Both come from istio-csr. The pod does not start until they exist.
+      - name: serving-cert
+        projected:
+          sources:
+          - secret: {name: istiod-tls}
+          - configMap: {name: istio-ca-root-cert}
+      {{- else if $settings.spire }}
+      - name: spire
+        csi: {driver: {{ quote $settings.spire.csiDriver }}, readOnly: true}
       {{- end }}
       {{- range .Values.istiod.volumes }}
       - {{ toJson . }}

@@ -108,6 +108,10 @@ spec:
         - {name: token, mountPath: /var/run/secrets/tokens, readOnly: true}
         - {name: sockets, mountPath: /var/run/ztunnel}
         - {name: tmp, mountPath: /tmp}
+        {{- if $settings.spire }}
+        - {name: spire-admin, mountPath: /var/run/spire-admin, readOnly: true}
+        - {name: proc, mountPath: /host/proc, readOnly: true}
+        {{- end }}
         {{- range .Values.ztunnel.volumeMounts }}
         - {{ toJson . }}
         {{- end }}
@@ -127,6 +131,13 @@ spec:
         hostPath: {path: /var/run/ztunnel, type: DirectoryOrCreate}
       - name: tmp
         emptyDir: {}
+      {{- with $settings.spire }}
+      - name: spire-admin
+        hostPath: {path: {{ quote .adminDir }}, type: DirectoryOrCreate}
+      # To find the process of a pod that the SPIRE agent attests.
+      - name: proc
+        hostPath: {path: /proc, type: Directory}
+      {{- end }}
       {{- range .Values.ztunnel.volumes }}
       - {{ toJson . }}
       {{- end }}

@@ -16,6 +16,7 @@ pub(crate) fn ca_status(replicas: &[QueryResult<CaReport>]) -> Vec<Finding> {
     let check = |QueryResult { target, result }: &QueryResult<CaReport>| {
         let (level, message) = match result {
             Err(error) => (Level::Warning, format!("can't be queried: {error}")),
+            Ok(ca) if ca.external => external_signer(ca),
             Ok(ca) => match (ca.can_sign, &ca.problem, &ca.revocation.problem) {
                 (true, None, None) => (Level::Ok, format!("signs until {}", ca.signer.not_after)),
                 (true, None, Some(problem)) => (Level::Warning, format!("signs, but: {problem}")),
@@ -35,6 +36,19 @@ pub(crate) fn ca_status(replicas: &[QueryResult<CaReport>]) -> Vec<Finding> {
         Finding::new("authority", level, format!("{target} {message}"))
     };
     replicas.iter().map(check).collect()
+}
+
+/// An outage fails the check although traffic continues, because a new identity gets no certificate.
+fn external_signer(ca: &CaReport) -> (Level, String) {
+    let signer = format!("uses the external signer {}", ca.location);
+    match &ca.problem {
+        Some(problem) => (Level::Failure, format!("{signer}, but {problem}")),
+        None if ca.can_sign => (Level::Ok, signer),
+        None => (
+            Level::Failure,
+            format!("{signer}, and has no certificate from it yet"),
+        ),
+    }
 }
 
 /// Reports `/debug/problems` of the first replica that responds, since all replicas watch the same objects.
@@ -202,6 +216,14 @@ mod tests {
             let output = table(&sync(&replicas, &[pod.to_owned()]));
             assert!(output.contains(line), "{line} is not in {output}");
         }
+    }
+
+    #[test]
+    fn an_outage_of_an_external_signer_is_named() {
+        let report = json!({"external": true, "place": "csr:443", "signs": true, "problem": "it is unreachable"});
+        let findings = ca_status(&[response(report)]);
+        assert_eq!(findings[0].level, Level::Failure);
+        assert!(table(&findings).contains("external signer csr:443, but it is unreachable"));
     }
 
     #[test]

@@ -77,6 +77,12 @@ const SETTINGS: &[Setting] = &[
         effect: "policies and Gateways of other revisions are ignored",
     },
     Setting {
+        keys: &["signer.type"],
+        default: "built-in",
+        safe: None,
+        effect: "connections fail until all proxies are replaced, unless both signers have the same root",
+    },
+    Setting {
         keys: &["linkerd.enabled"],
         default: "false",
         safe: None,

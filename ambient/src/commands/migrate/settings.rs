@@ -9,8 +9,8 @@ use super::findings::{Effect, Finding};
 use crate::json::parse_leniently;
 use crate::kubernetes::{Container, Controller};
 
-const EXTERNAL_CA: &str = "names an external CA. Culvert signs with the Secret cacerts or istio-ca-secret, so its \
-    certificates would have another root";
+const EXTERNAL_CA: &str = "names an external CA. Culvert's own CA would have another root. For istio-csr, install \
+    Culvert with signer.type=istio-csr (docs/guides/certificates.md)";
 
 /// A Deployment, DaemonSet or ConfigMap of the system namespace.
 struct SystemObject<'d> {
