@@ -94,6 +94,13 @@ pub fn decide(
     let Some(found) = find(store, domains, client, &host) else {
         return Decision::Forward(NameScope::External);
     };
+    // The cluster's DNS has no name for a headless Service without a ready pod, and init containers wait for the name to appear.
+    let service = found.service;
+    let mut endpoints = store.endpoints(service).iter();
+    if service.vips.is_empty() && !endpoints.any(|endpoint| service.counts_as_ready(endpoint)) {
+        return Decision::Forward(NameScope::External);
+    }
+
     let Some(family) = query.family() else {
         return Decision::Forward(NameScope::Mesh);
     };

@@ -342,6 +342,21 @@ fn a_headless_service_is_answered_with_its_endpoints() {
 }
 
 #[test]
+fn a_headless_service_without_a_ready_pod_is_left_to_the_cluster() {
+    let headless = service("shop", "db.shop.svc.cluster.local", &[]);
+    let mut store = store(vec![
+        headless.clone(),
+        service("other", "db", &["240.240.0.1"]),
+    ]);
+    check(&store, "db", "forward");
+    check(&store, "db.shop.svc.cluster.local", "forward");
+
+    store.upsert_workload(endpoint("a", &headless, &["10.0.0.1"]));
+    check(&store, "db", "10.0.0.1");
+    assert_eq!(resolve(&store, CLIENT, "db", RecordType::AAAA), "-");
+}
+
+#[test]
 fn an_external_host_without_a_vip_is_forwarded() {
     let mut ranged = service("shop", "ranged.example.com", &[]);
     ranged.cidr_vips = vec![mesh::NetworkCidr {
