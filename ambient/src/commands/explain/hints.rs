@@ -117,7 +117,7 @@ fn on_plaintext(step: &Step) -> Option<String> {
     );
     if deciding.is_empty() {
         return (!step.fails_with(&Code::PlaintextRefused)).then(|| {
-            "the pod takes plaintext, because no PeerAuthentication with a mode applies to it"
+            "the pod takes plaintext, because no PeerAuthentication with a mode applies to this connection"
                 .to_owned()
         });
     }
