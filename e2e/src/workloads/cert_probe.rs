@@ -39,6 +39,9 @@ pub struct CertificateArgs {
     /// File with the roots that verify the control plane
     #[arg(long)]
     pub roots: PathBuf,
+    /// The CA, if it is not the control plane
+    #[arg(long, value_name = "HOST:PORT")]
+    pub ca: Option<String>,
 }
 
 /// Options of `e2e peer`, which connects to a pod's HBONE port.
@@ -98,7 +101,7 @@ pub async fn request(request: &CertificateArgs) -> Result<CertReport> {
         .token
         .clone()
         .map_or(TokenSource::None, TokenSource::File);
-    match sign(&request.identity, token, &request.roots).await {
+    match sign(&request.identity, token, &request.roots, request.ca.clone()).await {
         Ok((chain, _key)) => {
             let mut report = describe_leaf(&chain)?;
             report.chain = chain.len().saturating_sub(1);
@@ -114,6 +117,7 @@ pub async fn dial(peer: &PeerArgs) -> Result<CertReport> {
         &peer.identity,
         TokenSource::File(peer.token.clone()),
         &peer.roots,
+        None,
     )
     .await?;
     let client_cert = WorkloadCertificate::from_pem(Some(&peer.identity), &chain, &key)
@@ -131,10 +135,11 @@ async fn sign(
     identity: &SpiffeId,
     token: TokenSource,
     roots: &std::path::Path,
+    ca: Option<String>,
 ) -> Result<(Vec<String>, String)> {
     let (csr_pem, key) = signing_request(identity)?;
     let control_plane = ControlPlane::new(ControlPlaneConfig {
-        address: format!("https://{CONTROL_PLANE_NAME}:{CONTROL_PLANE_PORT}"),
+        address: ca.unwrap_or_else(|| format!("https://{CONTROL_PLANE_NAME}:{CONTROL_PLANE_PORT}")),
         root: RootSource::File(roots.to_owned()),
         token,
         cluster_id: CLUSTER_ID.into(),
