@@ -531,6 +531,25 @@ impl Failure {
         error.outage_reason(domain)
     }
 
+    /// Whether the endpoint's ztunnel has denied the connection, which is final.
+    pub(crate) fn is_denied_by_endpoint(&self) -> bool {
+        matches!(
+            self,
+            Self::Tunnel(
+                OpenError::Rejected {
+                    status: 401 | 403,
+                    ..
+                } | OpenError::InnerTunnel {
+                    source: InnerTunnelError::Rejected {
+                        status: 401 | 403,
+                        ..
+                    },
+                    ..
+                }
+            )
+        )
+    }
+
     /// Whether connecting to this particular endpoint failed. Nothing was sent, so another endpoint may be tried.
     pub(crate) fn is_connect_failure(&self) -> bool {
         match self {
@@ -539,18 +558,13 @@ impl Failure {
             | Self::ForbiddenAddress { .. }
             | Self::ConnectTimeout { .. }
             | Self::Tls { .. } => true,
+            _ if self.is_denied_by_endpoint() => false,
             Self::Tunnel(error) => !matches!(
                 error,
                 OpenError::Certificate { .. }
                     | OpenError::CertificateTimeout { .. }
                     | OpenError::Request { .. }
                     | OpenError::PoolClosed
-                    // A denial by the endpoint's ztunnel is final.
-                    | OpenError::Rejected { status: 401 | 403, .. }
-                    | OpenError::InnerTunnel {
-                        source: InnerTunnelError::Rejected { status: 401 | 403, .. },
-                        ..
-                    }
             ),
             _ => false,
         }

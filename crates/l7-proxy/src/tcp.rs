@@ -67,6 +67,10 @@ pub(crate) async fn serve<T: Transport>(downstream: &DownstreamConnection, mut i
         Ok(upstream) => upstream,
         Err(failure) => {
             downstream.record_rejection(&failure);
+            // The client's ztunnel would take a 503 for a missing server.
+            if failure.is_denied_by_endpoint() {
+                return incoming.reject(http::StatusCode::FORBIDDEN);
+            }
             return incoming.reject(failure.status());
         }
     };

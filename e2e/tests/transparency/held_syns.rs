@@ -12,7 +12,8 @@ use e2e::topology::{Node, external};
 use socket2::{SockFilter, Socket, Type};
 
 use super::fixture::{
-    Host, Mode, lab, namespace, pod, service, wait_for_hold, wait_for_service, wait_until_known,
+    Host, Mode, USE_WAYPOINT, lab, namespace, pod, service, wait_for_hold, wait_for_service,
+    wait_for_waypoint, wait_until_known,
 };
 
 const HOLDING: &str = "istio.io/dataplane-mode: ambient, culvert.io/hold-syn: enabled";
@@ -132,6 +133,34 @@ fn an_inbound_syn_alone_opens_no_connection() {
         .read_to_string(&mut received)
         .unwrap();
     assert_eq!(received, "second");
+}
+
+#[test]
+fn a_denial_behind_a_waypoint_is_not_taken_for_a_missing_server() {
+    let address = SocketAddr::from(([10, 96, 0, 177], 9000));
+    let policy = "---\n{apiVersion: security.istio.io/v1, kind: AuthorizationPolicy, metadata: {name: sealed, namespace: held},
+        spec: {selector: {matchLabels: {app: sealed}}}}";
+    let service = service(
+        "held/sealed",
+        address.ip(),
+        USE_WAYPOINT,
+        "sealed",
+        "{name: tcp, port: 9000}",
+    );
+    lab()
+        .apply(&(pod("held/sealed", Node::B, "") + &service + policy))
+        .unwrap();
+    lab().wait_for_policy("held/sealed", "held/sealed").unwrap();
+    wait_for_waypoint(lab(), "held/sealed");
+
+    // It is refused until the waypoint knows the endpoint.
+    let client = Host::of(lab(), "held/client");
+    eventually("the handshake completes", HANG_TIMEOUT, || {
+        ensure!(client.try_connect(address).is_ok());
+        Ok(())
+    })
+    .unwrap();
+    client.echo(address).unwrap_err();
 }
 
 #[test]
