@@ -9,6 +9,16 @@ pub(crate) use kinds::restriction::{
 /// The field manager name. Status writes of a non-default revision add a suffix.
 pub const FIELD_MANAGER: &str = "istiod-lite";
 
+/// The Secrets with the keys of the mesh's CA, and with those of the control plane under an external signer. No proxy may have them.
+pub const CA_SECRETS: [&str; 4] = [
+    "cacerts",
+    "istio-ca-secret",
+    "istiod-tls",
+    SEALING_KEY_SECRET,
+];
+/// The Secret from which replicas without a CA derive their common keys.
+pub const SEALING_KEY_SECRET: &str = "istiod-lite-sealing-key";
+
 /// Annotation set by the node agent: `enabled` once the pod's traffic is captured.
 pub(crate) const REDIRECTION: &str = "ambient.istio.io/redirection";
 /// Annotation set by the node agent: `enabled` while the pod's UDP is captured too.

@@ -22,6 +22,7 @@ use futures_util::StreamExt as _;
 use futures_util::stream::FuturesUnordered;
 use model::NamespacedName;
 use model::index::Index;
+use model::wellknown::CA_SECRETS;
 use ops::shutdown::DrainSignal;
 use serde_json::Value;
 use tokio::sync::{mpsc, watch};
@@ -36,8 +37,6 @@ use crate::inputs::UnknownInputs;
 
 /// How many objects are read for one namespace. Those that come later by kind and name are refused.
 const MAX_OBJECTS_PER_NAMESPACE: usize = 2048;
-/// The Secrets of the root namespace that hold the CA's key. No proxy may have them.
-const CA_SECRETS: [&str; 2] = ["cacerts", "istio-ca-secret"];
 
 /// Objects by the namespace that answers for the reference.
 type ByNamespace = BTreeMap<Arc<str>, BTreeSet<ObjectKey>>;

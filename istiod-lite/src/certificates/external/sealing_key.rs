@@ -8,11 +8,11 @@ use cluster::k8s_openapi::ByteString;
 use cluster::k8s_openapi::api::core::v1::Secret;
 use http::{Request, header};
 use model::installation::Installation;
+use model::wellknown::SEALING_KEY_SECRET as NAME;
 use serde_json::json;
 
 use crate::api_reads::{RETRY_INTERVAL, try_read};
 
-const NAME: &str = "istiod-lite-sealing-key";
 const KEY: &str = "key";
 const KEY_BYTES: usize = 32;
 

@@ -22,8 +22,6 @@ use crate::object::{Labels, Parsed, Problem, created, namespace_of};
 
 const MAX_SERVERS: usize = 256;
 const MAX_HOSTS: usize = 256;
-/// The Secrets that may hold the key of the mesh's CA. The author of a Gateway may be in any namespace.
-const CA_SECRETS: [&str; 2] = ["cacerts", "istio-ca-secret"];
 
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct IstioGateway {
@@ -555,7 +553,8 @@ pub(crate) fn secret_name(field: &str, name: &str) -> Result<String, Problem> {
             format!("{name:?} is not the name of a Secret"),
         ));
     }
-    if CA_SECRETS.contains(&name) {
+    // The author of a Gateway may be in any namespace.
+    if crate::wellknown::CA_SECRETS.contains(&name) {
         return Err(Problem::new(
             field,
             format!("{name} is reserved for the mesh's CA"),
