@@ -7,6 +7,7 @@ mod ipam;
 mod pod_settings;
 mod rights;
 mod rollout;
+mod signers;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::path::{Path, PathBuf};
@@ -660,6 +661,11 @@ fn invalid_values_are_rejected_by_name() -> Result<()> {
             "istiod.jwksResolverExtraRootCA=-----BEGIN PRIVATE KEY-----",
             "has a private key",
         ),
+        (
+            "signer.type=spire,linkerd.enabled=true",
+            "needs signer.type=built-in",
+        ),
+        ("signer.spire.adminSocket=/admin.sock", "adminSocket"),
         (
             "istiod.watchSecrets=true,ingress=false",
             "needs ingress=true",

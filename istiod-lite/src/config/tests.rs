@@ -227,3 +227,28 @@ fn the_default_ttl_must_not_exceed_the_maximum() {
         "{errors:?}"
     );
 }
+
+#[test]
+fn what_needs_the_own_ca_is_refused_with_an_external_signer() {
+    let spire = [
+        ("SOURCE", "kubernetes"),
+        ("STATE_DIR", "/s"),
+        ("SPIRE_SOCKET", "/run/spire/agent.sock"),
+    ];
+    assert!(
+        read(&[], &spire)
+            .expect("valid")
+            .external_signer()
+            .is_some()
+    );
+
+    for setting in [
+        ("CACERTS_DIR", "/ca"),
+        ("LINKERD_ENABLED", "true"),
+        ("ISTIO_MULTIROOT_MESH", "true"),
+        ("EXTERNAL_CA_ADDRESS", "csr:443"),
+    ] {
+        let errors = read(&[], &[&spire[..], &[setting]].concat()).expect_err(setting.0);
+        assert!(errors.concat().contains(setting.0), "{errors:?}");
+    }
+}

@@ -650,3 +650,42 @@ fn a_class_is_accepted_without_its_features_if_the_crd_lacks_them() {
     state.cache_write(task, class);
     assert_eq!(state.reconcile(now(), true), []);
 }
+
+#[test]
+fn pods_get_their_certificates_from_the_external_signer() {
+    let pod = |signer| {
+        let mut fixture = Fixture::new(json!({}));
+        fixture.state.settings.pods.external_signer = Some(signer);
+        fixture.lookup(&[]);
+        fixture.reconcile();
+        fixture.managed(Kind::Deployment)["spec"]["template"]["spec"].take()
+    };
+    let assert_has =
+        |list: &Value, item: Value| assert!(list.as_array().unwrap().contains(&item), "{list}");
+
+    let with_ca = pod(plan::ExternalSigner::Ca {
+        address: "csr:443".into(),
+    });
+    assert_has(
+        &with_ca["containers"][0]["env"],
+        json!({"name": "CA_ADDRESS", "value": "csr:443"}),
+    );
+
+    let with_spire = pod(plan::ExternalSigner::Spire {
+        socket: "/spire/a.sock".into(),
+        csi_driver: "csi.example".into(),
+    });
+    let container = &with_spire["containers"][0];
+    assert_has(
+        &container["env"],
+        json!({"name": "SPIRE_SOCKET", "value": "/spire/a.sock"}),
+    );
+    assert_has(
+        &container["volumeMounts"],
+        json!({"name": "spire", "mountPath": "/spire", "readOnly": true}),
+    );
+    assert_has(
+        &with_spire["volumes"],
+        json!({"name": "spire", "csi": {"driver": "csi.example", "readOnly": true}}),
+    );
+}
