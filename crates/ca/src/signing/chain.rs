@@ -279,6 +279,8 @@ fn build(
                 candidates
                     .certificates
                     .iter()
+                    // The chain's file often repeats the root, which counts only among the roots.
+                    .filter(|candidate| is_issued_by(candidate, candidate) != Ok(true))
                     .map(|certificate| (certificate, &candidates.location)),
             )
         };

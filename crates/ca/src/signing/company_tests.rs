@@ -209,6 +209,19 @@ fn a_refused_chain_says_what_to_ask_for() {
 }
 
 #[test]
+fn a_wrong_root_is_named_as_the_missing_issuer() {
+    let pki = Pki::with_intermediate("");
+    pki.run(&format!(
+        "openssl req -x509 -nodes {P256} -subj /CN=other -keyout key -out root-cert.pem"
+    ));
+    let refusal = pki.check().unwrap_err().to_string();
+    assert!(
+        refusal.contains(r#""CN=mesh" is signed by "CN=root", which is neither a root"#),
+        "{refusal}"
+    );
+}
+
+#[test]
 fn a_file_in_another_encoding_says_how_to_convert_it() {
     for (conversion, advice) in [
         (
