@@ -185,6 +185,12 @@ fn describe(status: &tonic::Status) -> String {
     if let Some(source) = std::error::Error::source(status) {
         text.push_str(": ");
         text.push_str(&error_chain(source));
+    } else if matches!(
+        status.code(),
+        tonic::Code::Unauthenticated | tonic::Code::Internal
+    ) {
+        // A CA gives its caller no reason for these.
+        text.push_str(" (see the CA's log)");
     }
     text
 }

@@ -7,7 +7,9 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use time::OffsetDateTime;
 
-use super::{Finding, Level, control_plane, held_syns, install, linkerd, nodes};
+use super::{
+    Finding, Level, control_plane, gateway_certificates, held_syns, install, linkerd, nodes,
+};
 use crate::client::admin::AdminRequest;
 use crate::client::kubectl::NAMESPACES;
 use crate::client::response::{ConfigDump, Response};
@@ -159,6 +161,12 @@ fn check_mesh_pods(ztunnels: &Ztunnels, mut pods: MeshPods, scope: &Scope) -> Ve
 
     let authorities = pages(ztunnels, &pods.replicas, "/debug/ca");
     findings.extend(control_plane::ca_status(&authorities));
+    if authorities
+        .iter()
+        .any(|replica| replica.result.as_ref().is_ok_and(|ca| ca.external))
+    {
+        findings.extend(gateway_certificates::query(ztunnels, scope));
+    }
     findings.extend(linkerd::trust(&authorities, OffsetDateTime::now_utc()));
     if authorities
         .iter()
