@@ -1,13 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The DNS records of a cluster's Services, and the files through which the lab passes them to its DNS server.
 
+use std::cell::RefCell;
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::IpAddr;
 use std::path::{Path, PathBuf};
+use std::rc::Rc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::state::read_json;
 use crate::topology::Node;
 
 /// Keyed by lower-case name with a trailing dot.
@@ -28,11 +29,36 @@ pub(crate) fn records_file(state: &Path, node: Node) -> PathBuf {
     state.join(format!("records-{node}.json"))
 }
 
-/// The records of the client's cluster. Empty until the lab has written them.
-pub(crate) fn records_for(state: &Path, client: IpAddr) -> Records {
-    read_json(&records_file(
-        state,
-        Node::from_address(client).unwrap_or(Node::A),
-    ))
-    .unwrap_or_default()
+/// Reads the records files. A pod's lookup is up to eight queries, so a file is parsed again only when its text has changed.
+pub(crate) struct RecordsReader {
+    state: PathBuf,
+    last: RefCell<ParsedFile>,
+}
+
+#[derive(Default)]
+struct ParsedFile {
+    text: Vec<u8>,
+    records: Rc<Records>,
+}
+
+impl RecordsReader {
+    pub(crate) fn new(state: PathBuf) -> Self {
+        Self {
+            state,
+            last: RefCell::default(),
+        }
+    }
+
+    /// The records of the client's cluster. Empty until the lab has written them.
+    pub(crate) fn read(&self, client: IpAddr) -> Rc<Records> {
+        let node = Node::from_address(client).unwrap_or(Node::A);
+        let text = std::fs::read(records_file(&self.state, node)).unwrap_or_default();
+
+        let mut last = self.last.borrow_mut();
+        if last.text != text {
+            let records = Rc::new(serde_json::from_slice(&text).unwrap_or_default());
+            *last = ParsedFile { text, records };
+        }
+        Rc::clone(&last.records)
+    }
 }

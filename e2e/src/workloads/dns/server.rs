@@ -3,14 +3,15 @@
 //! query.
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
+use std::path::PathBuf;
+use std::rc::Rc;
 
 use anyhow::{Context as _, Result};
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpStream, UdpSocket};
 
 use crate::topology::IpFamily;
-use crate::workloads::dns::cluster::records_for;
+use crate::workloads::dns::cluster::RecordsReader;
 use crate::workloads::dns::message::Message;
 use crate::workloads::dns::zone::{Transport, respond};
 
@@ -20,10 +21,11 @@ pub(crate) async fn serve(state: PathBuf) -> Result<()> {
     let udp = UdpSocket::bind(address).await.context("UDP port 53")?;
     let tcp = TcpListener::bind(address).await.context("TCP port 53")?;
     println!("serving on {address}");
-    tokio::try_join!(serve_udp(udp, &state), serve_tcp(tcp, &state)).map(|_| ())
+    let reader = Rc::new(RecordsReader::new(state));
+    tokio::try_join!(serve_udp(udp, &reader), serve_tcp(tcp, &reader)).map(|_| ())
 }
 
-async fn serve_udp(socket: UdpSocket, state: &Path) -> Result<()> {
+async fn serve_udp(socket: UdpSocket, reader: &RecordsReader) -> Result<()> {
     let mut buffer = vec![0; 65_535];
     loop {
         let (length, peer) = match socket.recv_from(&mut buffer).await {
@@ -35,7 +37,7 @@ async fn serve_udp(socket: UdpSocket, state: &Path) -> Result<()> {
             }
         };
         log_query("udp", peer, &buffer[..length]);
-        let records = || records_for(state, peer.ip().to_canonical());
+        let records = || reader.read(peer.ip().to_canonical());
         if let Some(response) = respond(&buffer[..length], Transport::Udp, records)
             && let Err(error) = socket.send_to(&response, peer).await
         {
@@ -44,24 +46,28 @@ async fn serve_udp(socket: UdpSocket, state: &Path) -> Result<()> {
     }
 }
 
-async fn serve_tcp(listener: TcpListener, state: &Path) -> Result<()> {
+async fn serve_tcp(listener: TcpListener, reader: &Rc<RecordsReader>) -> Result<()> {
     loop {
         let (socket, peer) = listener.accept().await.context("TCP")?;
-        let state = state.to_owned();
+        let reader = Rc::clone(reader);
         tokio::task::spawn_local(async move {
             // An error only means that the connection was closed.
-            let _closed = serve_connection(socket, peer, &state).await;
+            let _closed = serve_connection(socket, peer, &reader).await;
         });
     }
 }
 
-async fn serve_connection(mut socket: TcpStream, peer: SocketAddr, state: &Path) -> Result<()> {
+async fn serve_connection(
+    mut socket: TcpStream,
+    peer: SocketAddr,
+    reader: &RecordsReader,
+) -> Result<()> {
     loop {
         let length = socket.read_u16().await?;
         let mut query = vec![0; length.into()];
         socket.read_exact(&mut query).await?;
         log_query("tcp", peer, &query);
-        let records = || records_for(state, peer.ip().to_canonical());
+        let records = || reader.read(peer.ip().to_canonical());
         if let Some(response) = respond(&query, Transport::Tcp, records) {
             let length = u16::try_from(response.len())?.to_be_bytes();
             socket.write_all(&[&length[..], &response].concat()).await?;

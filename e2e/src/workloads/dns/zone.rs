@@ -3,6 +3,7 @@
 //! response that a DNS proxy could corrupt. The cluster's records are served too; no other name exists.
 
 use std::net::IpAddr;
+use std::rc::Rc;
 
 use anyhow::{Result, ensure};
 
@@ -34,7 +35,7 @@ pub enum Transport {
 pub fn respond(
     query: &[u8],
     transport: Transport,
-    cluster: impl FnOnce() -> Records,
+    cluster: impl FnOnce() -> Rc<Records>,
 ) -> Option<Vec<u8>> {
     let request = ParsedQuery::parse(query).ok()?;
     let (mut name, record_type) = (request.name.clone(), request.record_type);
@@ -294,7 +295,9 @@ mod tests {
         ];
         let records = records
             .map(|(name, record)| (format!("{name}.shop.svc.cluster.local."), [record].into()));
-        let response = respond(&query(&spec).unwrap(), transport, || records.into())?;
+        let response = respond(&query(&spec).unwrap(), transport, || {
+            Rc::new(records.into())
+        })?;
         Some(Message::parse(&response).unwrap())
     }
 
@@ -361,7 +364,7 @@ mod tests {
     fn name_with_unprintable_bytes_is_echoed() {
         let question = b"\x02\xff\x01\x00\x00\x01\x00\x01";
         let query = [&header(5, 0, [1, 0, 0, 0])[..], question].concat();
-        let response = respond(&query, Transport::Udp, Records::new).unwrap();
+        let response = respond(&query, Transport::Udp, Rc::default).unwrap();
         assert!(response[12..].starts_with(question));
         assert_eq!(Message::parse(&response).unwrap().rcode, "NXDOMAIN");
     }
