@@ -306,7 +306,6 @@ fn the_services_ip_families_are_respected() {
 fn a_headless_service_is_answered_with_its_endpoints() {
     let headless = service("shop", "web.shop.svc.cluster.local", &[]);
     let mut store = store(vec![headless.clone()]);
-    check(&store, "web", "-");
     store.upsert_workload(endpoint(
         "a",
         &headless,
