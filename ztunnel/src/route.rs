@@ -229,6 +229,8 @@ pub enum RouteError {
         host: Arc<str>,
         reason: HostError,
     },
+    #[error("UDP to the ServiceEntry {host} goes to that host, but {reason}")]
+    UnresolvedUdpHost { host: Arc<str>, reason: HostError },
 }
 
 impl RouteError {
@@ -398,7 +400,7 @@ fn pick_upstream(
 
 /// The endpoint of a ServiceEntry that resolves its own host name. DNS capture hides that host's address, so what the
 /// entry does not describe must still lead there: UDP, and TCP to other ports.
-pub(crate) fn own_host<'s>(store: &'s Store, service: &Service) -> Option<&'s Arc<Workload>> {
+fn own_host<'s>(store: &'s Store, service: &Service) -> Option<&'s Arc<Workload>> {
     let mut endpoints = store.endpoints(service).iter();
     endpoints
         .find(|endpoint| endpoint.hostname == service.hostname && endpoint.addresses.is_empty())

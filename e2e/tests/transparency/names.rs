@@ -17,6 +17,8 @@ use super::differences::{Observations, unexpected};
 use super::fixture::{Host, Mode, lab, wait_for_service};
 
 const ENTRY_HOST: &str = "host-entry.lab.example";
+/// Its entry has an endpoint that is not the host.
+const STATIC_HOST: &str = "host-static.lab.example";
 
 /// The result of `getaddrinfo` for each name: its canonical name and its addresses.
 fn resolve(pod: &str, names: &[&str]) -> Vec<(String, BTreeSet<IpAddr>)> {
@@ -41,18 +43,23 @@ fn resolve(pod: &str, names: &[&str]) -> Vec<(String, BTreeSet<IpAddr>)> {
     answers.collect()
 }
 
-fn apply_entry() {
+fn apply_entries() {
     let entry = format!(
         "{{apiVersion: networking.istio.io/v1, kind: ServiceEntry, metadata: {{name: entry, namespace: shop}},
-          spec: {{hosts: [{ENTRY_HOST}], resolution: DNS, ports: [{{name: tcp, number: 7200, protocol: TCP}}]}}}}"
+          spec: {{hosts: [{ENTRY_HOST}], resolution: DNS, ports: [{{name: tcp, number: 7200, protocol: TCP}}]}}}}
+---
+{{apiVersion: networking.istio.io/v1, kind: ServiceEntry, metadata: {{name: static, namespace: shop}},
+          spec: {{hosts: [{STATIC_HOST}], resolution: STATIC, endpoints: [{{address: 192.0.2.7}}], ports: [{{name: tcp, number: 7200, protocol: TCP}}]}}}}"
     );
     static APPLIED: std::sync::Once = std::sync::Once::new();
     APPLIED.call_once(|| drop(lab().apply(&entry).unwrap()));
-    wait_for_service(lab(), "shop/entry", |found| {
-        found["vips"]
-            .as_array()
-            .is_some_and(|vips| !vips.is_empty())
-    });
+    for name in ["shop/entry", "shop/static"] {
+        wait_for_service(lab(), name, |found| {
+            found["vips"]
+                .as_array()
+                .is_some_and(|vips| !vips.is_empty())
+        });
+    }
 }
 
 /// Forms of a Service's name, most of which exist under some search domain.
@@ -68,7 +75,7 @@ fn random_name(seed: u64) -> String {
 
 #[test]
 fn names_resolve_as_without_the_mesh() {
-    apply_entry();
+    apply_entries();
     let mut cases = vec![
         (
             "absolute-name".to_owned(),
@@ -105,9 +112,9 @@ fn names_resolve_as_without_the_mesh() {
     assert!(problems.is_empty(), "{}", problems.join("\n\n"));
 }
 
-/// The addresses that DNS capture returns for the entry's host.
-fn allocated(pod: &str, port: u16) -> Vec<SocketAddr> {
-    let addresses = resolve(pod, &[ENTRY_HOST]).remove(0).1;
+/// The addresses that DNS capture returns for an entry's host.
+fn allocated(host: &str, port: u16) -> Vec<SocketAddr> {
+    let addresses = resolve("meshed/client", &[host]).remove(0).1;
     assert!(
         addresses.len() == 2 && !addresses.contains(&resolver().v4.into()),
         "{addresses:?}"
@@ -120,10 +127,10 @@ fn allocated(pod: &str, port: u16) -> Vec<SocketAddr> {
 
 #[test]
 fn a_port_that_an_entry_does_not_list_reaches_its_host() {
-    apply_entry();
+    apply_entries();
     let listener = Host::of(lab(), "resolver").listen(7201);
 
-    for address in allocated("meshed/client", 7201) {
+    for address in allocated(ENTRY_HOST, 7201) {
         let mut client = Host::of(lab(), "meshed/client").connect(address).unwrap();
         listener.accept().unwrap().0.write_all(b"hello").unwrap();
         let mut greeting = String::new();
@@ -134,13 +141,16 @@ fn a_port_that_an_entry_does_not_list_reaches_its_host() {
 
 #[test]
 fn udp_reaches_the_host_of_an_entry() {
-    apply_entry();
+    apply_entries();
     let any = SocketAddr::from(([0_u16; 8], 7202));
     let server = Host::of(lab(), "resolver").socket(any, Type::DGRAM);
     server.bind(&any.into()).unwrap();
     let server = UdpSocket::from(server);
 
-    for address in allocated("meshed/client", 7202) {
+    for address in [ENTRY_HOST, STATIC_HOST]
+        .map(|host| allocated(host, 7202))
+        .concat()
+    {
         let client = UdpSocket::from(Host::of(lab(), "meshed/client").socket(address, Type::DGRAM));
         // A connected socket takes replies only from the address that it dialled.
         client.connect(address).unwrap();

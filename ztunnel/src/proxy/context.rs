@@ -249,32 +249,32 @@ impl PodContext {
         }
     }
 
-    /// Where a datagram goes: to the host of a ServiceEntry that resolves its own name, and otherwise to `destination`.
+    /// Where a datagram goes: to the outside host behind a ServiceEntry's address, and otherwise to `destination`.
     pub(crate) async fn resolve_udp(
         &self,
         source: &Workload,
         destination: SocketAddr,
     ) -> Result<SocketAddr, Failure> {
-        let host = {
-            let store = self.shared.mesh.read();
-            let service =
-                store.service_by_vip(&source.network, destination.ip(), Some(&source.namespace));
-            service.and_then(|service| route::own_host(&store, service).cloned())
-        };
-        let Some(host) = host else {
+        let entry =
+            route::udp::hiding_entry(&self.shared.mesh.read(), source, destination).cloned();
+        let Some(entry) = entry else {
             return Ok(destination);
         };
 
         let resolver = &self.shared.host_resolver;
-        let resolving =
-            resolver.resolve(self.dns_sockets(), source, &host.hostname, destination.ip());
-        let ip = Box::pin(resolving)
-            .await
-            .map_err(|reason| route::RouteError::UnresolvedHost {
-                workload: host.uid.clone(),
-                host: host.hostname.clone(),
-                reason,
-            })?;
+        let resolving = resolver.resolve(
+            self.dns_sockets(),
+            source,
+            &entry.hostname,
+            destination.ip(),
+        );
+        let ip =
+            Box::pin(resolving)
+                .await
+                .map_err(|reason| route::RouteError::UnresolvedUdpHost {
+                    host: entry.hostname.clone(),
+                    reason,
+                })?;
         Ok(SocketAddr::new(ip, destination.port()))
     }
 

@@ -97,6 +97,7 @@ impl Reply {
             | RouteError::EndpointLoop(_)
             | RouteError::DeletedUdpServer(_)
             | RouteError::UnknownOwner { .. }
+            | RouteError::UnresolvedUdpHost { .. }
             | RouteError::UnresolvedHost { .. } => Self::HostUnreachable,
         }
     }

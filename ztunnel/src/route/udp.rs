@@ -4,13 +4,14 @@
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use capture::contract::ALLOCATED_RANGES;
 use mesh::service::Mode;
 use mesh::workload::HealthStatus;
 use mesh::{NoEndpoint, Service, Store, Workload, udp};
 use network_policy::{Direction, Flow, Protocol};
 use proxy_core::network_policies::check;
 
-use super::RouteError;
+use super::{RouteError, own_host};
 
 /// Of a Service's endpoints that are not pods. They cost nothing to declare, and each is compared with every rule.
 const MAX_CHECKED_ADDRESSES: usize = 64;
@@ -35,6 +36,35 @@ pub(crate) struct UdpRoute {
     pub endpoint: Option<SocketAddr>,
     /// The endpoint for the plaintext, if the node must not pick one. Otherwise it is passed on unchanged.
     pub relay_to: Option<SocketAddr>,
+}
+
+pub(crate) fn is_allocated(destination: SocketAddr) -> bool {
+    let mut ranges = ALLOCATED_RANGES.iter();
+    ranges.any(|range| range.contains(&destination.ip()))
+}
+
+/// The ServiceEntry for an outside host whose address DNS capture has replaced with `destination`. Datagrams go to that
+/// host, as they would without the entry.
+pub(crate) fn hiding_entry<'s>(
+    store: &'s Store,
+    source: &Workload,
+    destination: SocketAddr,
+) -> Option<&'s Arc<Service>> {
+    let service =
+        store.service_by_vip(&source.network, destination.ip(), Some(&source.namespace))?;
+    if own_host(store, service).is_some() {
+        return Some(service);
+    }
+    if !is_allocated(destination) || service.is_kubernetes() {
+        return None;
+    }
+
+    // Datagrams for pods must not leave for an outside host of the same name, also while no pod runs.
+    let listed = store.endpoints(service);
+    let selects_pods = listed.is_empty() || !listed.iter().all(|endpoint| endpoint.is_declared());
+    let mut reached = udp::endpoints(store, service, source, destination).into_iter();
+    let is_outside = !selects_pods && !reached.any(|endpoint| endpoint.workload.udp_tunnel);
+    is_outside.then_some(service)
 }
 
 impl UdpInput<'_> {

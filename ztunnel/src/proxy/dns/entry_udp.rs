@@ -10,7 +10,7 @@ use std::net::{SocketAddr, UdpSocket as StdUdpSocket};
 use std::sync::{Arc, Weak};
 use std::time::Duration;
 
-use capture::contract::{ALLOCATED_RANGES, ENTRY_UDP_PORT};
+use capture::contract::ENTRY_UDP_PORT;
 use capture::udp::Envelope;
 use tokio::io::Interest;
 use tokio::net::UdpSocket;
@@ -22,6 +22,7 @@ use tracing::{debug, warn};
 use crate::failure::Failure;
 use crate::proxy::context::PodContext;
 use crate::proxy::udp::outbound::fetch;
+use crate::route::udp::is_allocated;
 use crate::telemetry::Reporter;
 
 /// Per pod and address family. A further flow replaces the oldest.
@@ -90,11 +91,7 @@ pub(super) async fn serve(pod: Arc<PodContext>, listener: StdUdpSocket) {
 async fn connect(pod: &PodContext, client: SocketAddr) -> Option<Arc<Upstream>> {
     let dialled = capture::conntrack::original_udp_dst(&pod.netns, client, ENTRY_UDP_PORT);
     // A datagram that was addressed to this port would loop.
-    let dialled = dialled.ok()?.filter(|to| {
-        ALLOCATED_RANGES
-            .iter()
-            .any(|range| range.contains(&to.ip()))
-    })?;
+    let dialled = dialled.ok()?.filter(|to| is_allocated(*to))?;
 
     let connecting = async {
         let source = pod.wait_for_workload().await?;

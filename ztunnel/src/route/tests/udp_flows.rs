@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 
 use super::*;
-use crate::route::udp::UdpInput;
+use crate::route::udp::{UdpInput, hiding_entry};
 
 fn server(name: &str, address: &str) -> Workload {
     endpoint_of(pod(name, &[address]), SERVICE, &[(53, 5353)])
@@ -176,4 +176,36 @@ fn an_address_that_the_control_plane_withdraws_gets_no_plaintext() {
         targets(&mesh),
         [Some("10.96.0.1:53".into()), Some("10.0.0.2:5353".into())]
     );
+}
+
+#[test]
+fn only_an_allocated_address_of_outside_endpoints_leads_to_the_entrys_host() {
+    const HOST: &str = "db.example.com";
+    let selected = || endpoint_of(plain(pod("db", &["10.0.0.2"])), HOST, &[(53, 53)]);
+    let outside = || Workload {
+        uid: "c1/networking.istio.io/ServiceEntry/shop/db/192.0.2.7".into(),
+        addresses: [ip("192.0.2.7")].into_iter().collect(),
+        ..selected()
+    };
+    let pod_by_address = Workload {
+        addresses: [ip("10.0.0.3")].into_iter().collect(),
+        ..outside()
+    };
+
+    for (endpoints, address, expected) in [
+        (vec![outside()], "240.240.0.1", true),
+        (vec![outside()], "192.0.2.1", false),
+        (vec![outside(), selected()], "240.240.0.1", false),
+        (
+            vec![pod_by_address, server("a", "10.0.0.3")],
+            "240.240.0.1",
+            false,
+        ),
+        (Vec::new(), "240.240.0.1", false),
+    ] {
+        let count = endpoints.len();
+        let mesh = Mesh::new(endpoints).with(service(HOST, address, &[(53, 53)]));
+        let found = hiding_entry(&mesh.0, &client(), (ip(address), 53).into());
+        assert_eq!(found.is_some(), expected, "{count} endpoints at {address}");
+    }
 }
