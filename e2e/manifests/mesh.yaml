@@ -43,6 +43,7 @@ spec:
     - {name: RUST_LOG, value: info}
     - {name: RUST_BACKTRACE, value: "1"}
     - {name: HOLD_SYN, value: $(LAB_HOLD_SYN)}
+    - {name: TRAFFIC_EXCLUSION_NAMESPACES, value: excluding}
     securityContext:
       capabilities: {drop: [ALL], add: [NET_ADMIN, NET_RAW, SYS_PTRACE, SYS_ADMIN, DAC_OVERRIDE]}
     readinessProbe: {httpGet: {path: /readyz, port: 8000}}
@@ -124,6 +125,7 @@ spec:
     - {name: RUST_LOG, value: info}
     - {name: RUST_BACKTRACE, value: "1"}
     - {name: HOLD_SYN, value: $(LAB_HOLD_SYN)}
+    - {name: TRAFFIC_EXCLUSION_NAMESPACES, value: excluding}
     securityContext:
       capabilities: {drop: [ALL], add: [NET_ADMIN, NET_RAW, SYS_PTRACE, SYS_ADMIN, DAC_OVERRIDE]}
     readinessProbe: {httpGet: {path: /readyz, port: 8000}}

@@ -42,6 +42,8 @@ impl ControlPlane {
         let mut environment = vec![
             ("RUST_LOG", "info".to_owned()),
             ("RUST_BACKTRACE", "1".to_owned()),
+            // As for the node agents in mesh.yaml.
+            ("TRAFFIC_EXCLUSION_NAMESPACES", "excluding".to_owned()),
         ];
         if layout != Layout::OneCluster {
             environment.push(("AMBIENT_ENABLE_MULTI_NETWORK", "true".to_owned()));

@@ -1,7 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Fixture: the lab, its three namespaces, and sockets in its pods and hosts.
 
-use std::fmt::Write as _;
 use std::io::{self, Read as _, Write as _};
 use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
 use std::sync::LazyLock;
@@ -26,7 +25,7 @@ pub(super) enum Mode {
 /// The ports of the Services `direct` and `routed`. A test uses each for one purpose.
 pub(super) const SERVICE_PORTS: std::ops::Range<u16> = 7000..7040;
 
-/// The namespace in which exclusion annotations count.
+/// The lab's namespace in which exclusion annotations count.
 pub(super) const EXCLUDING: &str = "excluding";
 
 pub(super) const WAYPOINT: Waypoint = Waypoint {
@@ -129,19 +128,7 @@ spec: {{selector: {{app: {app}}}, clusterIP: {address}, clusterIPs: [{address}],
 }
 
 fn manifest() -> String {
-    let setting =
-        format!("    env:\n    - {{name: TRAFFIC_EXCLUSION_NAMESPACES, value: {EXCLUDING}}}\n");
-    let mut text = String::new();
-    for document in include_str!("../../manifests/mesh.yaml").split("\n---\n") {
-        if document.contains("image: culvert/redirect\n") {
-            let _ = writeln!(
-                text,
-                "---\n{}",
-                document.replacen("    env:\n", &setting, 1)
-            );
-        }
-    }
-    text + &Mode::ALL.map(Mode::manifest).concat()
+    Mode::ALL.map(Mode::manifest).concat()
 }
 
 pub(super) fn lab() -> &'static Lab {
@@ -153,14 +140,6 @@ pub(super) fn lab() -> &'static Lab {
 }
 
 fn prepare(lab: &Lab) -> anyhow::Result<()> {
-    let file = lab.state().control_plane_environment();
-    let variables = std::fs::read_to_string(&file).unwrap_or_default();
-    std::fs::write(
-        file,
-        format!("{variables}\nTRAFFIC_EXCLUSION_NAMESPACES={EXCLUDING}\n"),
-    )?;
-    lab.kill("istiod-lite")?;
-
     let waypoint = WAYPOINT.deploy(lab)?;
     wait_until_known(lab, &waypoint, "HBONE");
     for mode in Mode::ALL {
