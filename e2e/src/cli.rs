@@ -99,6 +99,10 @@ pub fn run(matches: &clap::ArgMatches, command: fn() -> clap::Command) -> Result
             Ok(ExitCode::SUCCESS)
         }
         CliCommand::Upgrade { name: daemon, env } => {
+            anyhow::ensure!(
+                daemon.contains("ztunnel"),
+                "{daemon} has no hot restart, which only ztunnel has: use `e2e kill {daemon}`"
+            );
             let variables = env.iter().map(|pair| {
                 pair.split_once('=')
                     .with_context(|| format!("--env {pair}: expected NAME=VALUE"))

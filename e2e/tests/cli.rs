@@ -119,6 +119,13 @@ fn exec_lists_existing_pods_for_an_unknown_pod() {
 static MANIFESTS_LOCK: Mutex<()> = Mutex::new(());
 
 #[test]
+fn upgrade_refuses_a_daemon_without_a_hot_restart() {
+    let (code, _, errors) = run_in_lab(&["upgrade", "istiod-lite"]);
+    assert_ne!(code, Some(0));
+    assert!(errors.contains("use `e2e kill istiod-lite`"), "{errors}");
+}
+
+#[test]
 fn status_shows_the_last_good_version_of_a_broken_manifest() {
     let _manifests = MANIFESTS_LOCK
         .lock()

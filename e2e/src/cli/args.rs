@@ -94,7 +94,7 @@ pub(super) enum CliCommand {
         #[arg(long)]
         stay_down: bool,
     },
-    /// Start a new process of a daemon, which takes over from the running one (hot restart)
+    /// Start a new process of a ztunnel, which takes over from the running one (hot restart)
     #[command(
         after_help = "Examples:\n  e2e upgrade ztunnel-a\n  e2e upgrade ztunnel-b --env RUST_LOG=debug\n  e2e exec node-a -- e2e traffic get 127.0.0.1:15000 /config_dump    (`predecessors`: connections that old processes are draining)"
     )]
