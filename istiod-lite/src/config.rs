@@ -22,7 +22,6 @@ use ops::env_vars::{ConfigError, Reader, split_list};
 use ops::logging::LogConfig;
 
 pub use self::variables::COMMAND_LINE;
-use crate::certificates::replica_sync;
 
 /// The validated configuration of istiod-lite.
 #[derive(Debug, Clone)]
@@ -465,11 +464,14 @@ fn lifetimes(reader: &mut Reader<'_>) -> CertLifetimes {
     CertLifetimes { default, max }
 }
 
+/// How often a replica rewrites its unchanged CA record, to show that it is alive.
+pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(20);
+
 fn poll_interval(reader: &mut Reader<'_>) -> Duration {
     let name = "KUBERNETES_POLL_INTERVAL";
     let interval = duration(reader, name);
     // A replica that polls less often misses its heartbeats.
-    let limit = replica_sync::HEARTBEAT_INTERVAL;
+    let limit = HEARTBEAT_INTERVAL;
     if interval > limit {
         reader.add_error(name, &format!("is longer than {limit:?}"));
     }

@@ -14,10 +14,9 @@ use serde_json::{Map, Value, json};
 use tokio::time::Instant;
 
 use super::reconciler::CaContext;
+use crate::config::HEARTBEAT_INTERVAL;
 
 const NAME: &str = "istiod-lite-authority";
-/// How often an unchanged record is rewritten, to show that this replica is alive.
-pub(crate) const HEARTBEAT_INTERVAL: Duration = Duration::from_secs(20);
 /// The timeout of one sync.
 const SYNC_TIMEOUT: Duration = Duration::from_secs(4);
 
