@@ -91,8 +91,9 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
 
 /// Further dependencies that only the tests of a crate may have. Those of `model` read directories of manifests, and
 /// evaluate translated policies as the proxies do. Those of `waypoint` serve what the model derives from manifests.
-/// Those of `ztunnel` apply the node agent's capture rules.
+/// Those of `ztunnel` apply the node agent's capture rules. `ambient` only enables a feature, to share the workspace's build.
 const ALLOWED_IN_TESTS: &[(&str, &str)] = &[
+    ("ambient", "identity"),
     ("model", "cluster"),
     ("model", "identity"),
     ("model", "l7-rules"),
