@@ -150,6 +150,7 @@ fn a_denial_behind_a_waypoint_is_not_taken_for_a_missing_server() {
     lab()
         .apply(&(pod("held/sealed", Node::B, "") + &service + policy))
         .unwrap();
+    wait_until_known(lab(), "held/sealed", "HBONE");
     lab().wait_for_policy("held/sealed", "held/sealed").unwrap();
     wait_for_waypoint(lab(), "held/sealed");
 
@@ -229,7 +230,7 @@ fn holding_survives_a_full_queue_and_changes_of_ztunnel() {
     let client = Host::of(lab, "held/client");
     // Its mutual TLS is strict, so an echo shows that the connection was captured.
     let [open, closed] = [9000, 7308].map(|port| lab.v4("strict/ledger", port).unwrap());
-    let _server = Host::of(lab, "external").listen(7310);
+    let server = Host::of(lab, "external").listen(7310);
     let outside = SocketAddr::from((external().v4, 7310));
     let wait_until_held = || {
         eventually("a closed port refuses", HANG_TIMEOUT, || {
@@ -261,10 +262,18 @@ fn holding_survives_a_full_queue_and_changes_of_ztunnel() {
     assert_eq!(client.try_connect(closed), Err(ConnectionRefused));
 
     lab.keep_down("ztunnel-a").unwrap();
+    // The listeners of a killed process close with its last thread. Until then they accept, and nothing is forwarded.
+    eventually("the pod refuses", HANG_TIMEOUT, || {
+        ensure!(client.try_connect(outside) == Err(ConnectionRefused));
+        Ok(())
+    })
+    .unwrap();
+    server.set_nonblocking(true).unwrap();
+    let accepted = server.accept().map(drop).map_err(|error| error.kind());
     assert_eq!(
-        client.try_connect(outside),
-        Err(ConnectionRefused),
-        "it must not leave in plaintext"
+        accepted,
+        Err(std::io::ErrorKind::WouldBlock),
+        "no attempt may leave in plaintext"
     );
     lab.allow_start("ztunnel-a").unwrap();
     wait_until_held();
