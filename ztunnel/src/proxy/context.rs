@@ -256,7 +256,7 @@ impl PodContext {
         destination: SocketAddr,
     ) -> Result<SocketAddr, Failure> {
         let entry =
-            route::udp::hiding_entry(&self.shared.mesh.read(), source, destination).cloned();
+            route::udp::external_entry(&self.shared.mesh.read(), source, destination).cloned();
         let Some(entry) = entry else {
             return Ok(destination);
         };

@@ -45,7 +45,7 @@ pub(crate) fn is_allocated(destination: SocketAddr) -> bool {
 
 /// The ServiceEntry for an outside host whose address DNS capture has replaced with `destination`. Datagrams go to that
 /// host, as they would without the entry.
-pub(crate) fn hiding_entry<'s>(
+pub(crate) fn external_entry<'s>(
     store: &'s Store,
     source: &Workload,
     destination: SocketAddr,

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 
 use super::*;
-use crate::route::udp::{UdpInput, hiding_entry};
+use crate::route::udp::{UdpInput, external_entry};
 
 fn server(name: &str, address: &str) -> Workload {
     endpoint_of(pod(name, &[address]), SERVICE, &[(53, 5353)])
@@ -205,7 +205,7 @@ fn only_an_allocated_address_of_outside_endpoints_leads_to_the_entrys_host() {
     ] {
         let count = endpoints.len();
         let mesh = Mesh::new(endpoints).with(service(HOST, address, &[(53, 53)]));
-        let found = hiding_entry(&mesh.0, &client(), (ip(address), 53).into());
+        let found = external_entry(&mesh.0, &client(), (ip(address), 53).into());
         assert_eq!(found.is_some(), expected, "{count} endpoints at {address}");
     }
 }
