@@ -37,6 +37,8 @@ const ROOTS_DIR: &str = "/var/run/secrets/istio";
 const CRL_DIR: &str = "/var/run/secrets/istio/crl";
 const TOKENS_DIR: &str = "/var/run/secrets/tokens";
 const GRACE_PERIOD_SECS: u32 = 30;
+/// How long a rollout keeps an old pod after its successor is ready, so that clients learn of the new one first.
+const MIN_READY_SECS: u32 = 5;
 
 /// Settings common to all waypoints and ingress gateways.
 #[derive(Debug, Clone)]
@@ -464,6 +466,7 @@ fn deployment(common: &CommonMetadata, settings: &WaypointSettings, names: &Obje
     json!({
         "metadata": common.metadata(),
         "spec": {
+            "minReadySeconds": MIN_READY_SECS,
             "selector": {"matchLabels": { wellknown::GATEWAY_NAME: common.selected }},
             "template": {
                 "metadata": {"labels": labels, "annotations": annotations},

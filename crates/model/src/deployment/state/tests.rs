@@ -186,6 +186,16 @@ fn what_a_webhook_has_changed_is_applied_again_only_after_another_change() {
 }
 
 #[test]
+fn a_rollout_keeps_the_old_pod_while_clients_learn_of_the_new_one() {
+    let mut fixture = Fixture::new(json!({}));
+    fixture.lookup(&[]);
+    fixture.reconcile();
+
+    let deployment = fixture.managed(Kind::Deployment);
+    assert_eq!(deployment["spec"]["minReadySeconds"], 5);
+}
+
+#[test]
 fn modified_or_deleted_objects_are_restored_and_added_fields_are_kept() {
     let mut fixture = Fixture::new(json!({}));
     fixture.lookup(&[]);
