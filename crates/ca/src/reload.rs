@@ -393,10 +393,11 @@ impl Ca {
         own.signer == other.signer && own.intermediates == other.intermediates
     }
 
-    /// The root of the bundle that the signer chains to.
+    /// The root of the bundle that the signer chains to. Of a renewed one, the certificate that expires last.
     pub(crate) fn signing_root(&self) -> Option<&rotation::RootCert> {
-        let mut roots = self.bundle.roots.iter();
-        roots.find(|root| root.anchor == self.signing.chain.root)
+        let roots = self.bundle.roots.iter();
+        let copies = roots.filter(|root| root.anchor == self.signing.chain.root);
+        copies.max_by_key(|root| root.not_after)
     }
 
     /// Whether both have the same signer and the same roots.

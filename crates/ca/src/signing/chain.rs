@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Parses the CA's material into its signing key and a validated certificate chain up to a root.
 
+use std::cmp::Reverse;
 use std::path::{Path, PathBuf};
 use std::time::SystemTime;
 
@@ -45,6 +46,14 @@ impl CertChain {
         let expiries = self.validity.iter().map(|period| period.not_after);
         expiries
             .min()
+            .expect("broken invariant: the chain contains the signer")
+    }
+
+    /// The latest start of a validity period in the chain.
+    pub(crate) fn not_before(&self) -> OffsetDateTime {
+        let starts = self.validity.iter().map(|period| period.not_before);
+        starts
+            .max()
             .expect("broken invariant: the chain contains the signer")
     }
 
@@ -250,89 +259,119 @@ fn parse<'c>(
     }
 }
 
-/// Builds the chain from the signer to a root, verifying each signature.
+/// A certificate, and the file that it was read from.
+#[derive(Clone, Copy)]
+struct Located<'a> {
+    der: &'a CertificateDer<'static>,
+    location: &'a str,
+}
+
+impl PemCertificates {
+    /// A CA that is renewed with the same name and key may be listed beside its older certificate.
+    fn latest_expiry_first(&self) -> Vec<Located<'_>> {
+        let location = &self.location;
+        let mut all = Vec::from_iter(
+            self.certificates
+                .iter()
+                .map(|der| Located { der, location }),
+        );
+        all.sort_by_cached_key(|it| {
+            let parsed = parse(location, it.der).ok();
+            Reverse(parsed.map(|parsed| parsed.validity().not_after))
+        });
+        all
+    }
+}
+
+/// A depth-first search for a path to a root, which verifies each signature.
+struct PathSearch<'a> {
+    roots: &'a PemCertificates,
+    intermediates: &'a PemCertificates,
+    /// The certificates that have been tried, which also ends a cycle.
+    visited: Vec<&'a CertificateDer<'static>>,
+}
+
+impl<'a> PathSearch<'a> {
+    /// The path from `start` to a root, both included. If there is none, the error is that of the first issuer.
+    fn path_from(&mut self, start: Located<'a>) -> Result<Vec<Located<'a>>, CaError> {
+        let certificate = parse(start.location, start.der)?;
+        check_ca(start.location, &certificate)?;
+        if self.roots.certificates.contains(start.der) {
+            return Ok(vec![start]);
+        }
+        self.visited.push(start.der);
+
+        let subject = certificate.subject().to_string();
+        let invalid = |reason: String| CaError::InvalidFile {
+            location: start.location.to_owned(),
+            reason,
+        };
+        // The chain's file often repeats the root, which counts only among the roots.
+        let mut intermediates = self.intermediates.latest_expiry_first();
+        intermediates.retain(|it| is_issued_by(it.der, it.der) != Ok(true));
+
+        let mut first_error = None;
+        for issuer in [self.roots.latest_expiry_first(), intermediates].concat() {
+            let rejected = |cause| invalid(format!("proxies would reject {subject:?}: {cause}"));
+            if self.visited.contains(&issuer.der)
+                || !is_issued_by(start.der, issuer.der).map_err(rejected)?
+            {
+                continue;
+            }
+            match self.path_from(issuer) {
+                Ok(rest) => return Ok([vec![start], rest].concat()),
+                Err(error) => _ = first_error.get_or_insert(error),
+            }
+        }
+        Err(first_error.unwrap_or_else(|| {
+            invalid(format!(
+                "{subject:?} is signed by {:?}, which is neither a root in {} nor an intermediate in {}",
+                certificate.issuer().to_string(),
+                self.roots.location,
+                self.intermediates.location
+            ))
+        }))
+    }
+}
+
+/// Builds the chain from the signer to a root.
 fn build(
     ca_location: &CaLocation,
     signing: &PemCertificates,
     candidates: &PemCertificates,
     roots: &PemCertificates,
 ) -> Result<CertChain, CaError> {
-    let signer = signing.certificates[0].clone();
-    let subject = parse(&signing.location, &signer)?.subject().to_string();
-    let mut intermediates: Vec<CertificateDer<'static>> = Vec::new();
-    let mut validity = Vec::new();
-    let mut current = signer.clone();
-    let mut location = signing.location.clone();
-    loop {
-        let certificate = parse(&location, &current)?;
-        validity.push(check_ca(&location, &certificate)?);
-        if roots.certificates.contains(&current) {
-            break;
-        }
-        intermediates.push(current.clone());
-        let issuers = || {
-            let roots = roots
-                .certificates
-                .iter()
-                .map(|root| (root, &roots.location));
-            roots.chain(
-                candidates
-                    .certificates
-                    .iter()
-                    // The chain's file often repeats the root, which counts only among the roots.
-                    .filter(|candidate| is_issued_by(candidate, candidate) != Ok(true))
-                    .map(|certificate| (certificate, &candidates.location)),
-            )
-        };
-        // Skip certificates that are already in the chain, to avoid a cycle.
-        let mut next = None;
-        for candidate in issuers().filter(|(issuer, _)| !intermediates.contains(issuer)) {
-            let is_issuer =
-                is_issued_by(&current, candidate.0).map_err(|cause| CaError::InvalidFile {
-                    location: location.clone(),
-                    reason: format!(
-                        "proxies would reject {:?}: {cause}",
-                        certificate.subject().to_string()
-                    ),
-                })?;
-            if is_issuer {
-                next = Some(candidate);
-                break;
-            }
-        }
-        let Some((issuer, issuer_location)) = next else {
-            return Err(CaError::InvalidFile {
-                reason: format!(
-                    "{:?} is signed by {:?}, which is neither a root in {} nor an intermediate in {}",
-                    certificate.subject().to_string(),
-                    certificate.issuer().to_string(),
-                    roots.location,
-                    candidates.location
-                ),
-                location,
-            });
-        };
-        (current, location) = (issuer.clone(), issuer_location.clone());
-    }
+    let signer = Located {
+        der: &signing.certificates[0],
+        location: &signing.location,
+    };
+    let mut search = PathSearch {
+        roots,
+        intermediates: candidates,
+        visited: Vec::new(),
+    };
+    let path = search.path_from(signer)?;
+    let (root, intermediates) = path
+        .split_last()
+        .expect("broken invariant: a path contains its start");
+
+    let validity = path
+        .iter()
+        .map(|it| check_ca(it.location, &parse(it.location, it.der)?));
+    let bundle = roots.certificates.iter().map(|der| {
+        let parsed = parse(&roots.location, der)?;
+        Ok(RootCert::from_certificate(&parsed, pem(der)))
+    });
     Ok(CertChain {
         location: ca_location.clone(),
         path: signing.location.clone(),
-        signer,
-        subject,
-        intermediates_pem: intermediates.iter().map(pem).collect(),
-        intermediates,
-        root: TrustAnchor::from_certificate(&parse(&location, &current)?),
-        roots: roots
-            .certificates
-            .iter()
-            .map(|certificate| {
-                Ok(RootCert::from_certificate(
-                    &parse(&roots.location, certificate)?,
-                    pem(certificate),
-                ))
-            })
-            .collect::<Result<_, CaError>>()?,
-        validity,
+        signer: signer.der.clone(),
+        subject: parse(signer.location, signer.der)?.subject().to_string(),
+        intermediates_pem: intermediates.iter().map(|it| pem(it.der)).collect(),
+        intermediates: intermediates.iter().map(|it| it.der.clone()).collect(),
+        root: TrustAnchor::from_certificate(&parse(root.location, root.der)?),
+        roots: bundle.collect::<Result<_, CaError>>()?,
+        validity: validity.collect::<Result<_, _>>()?,
     })
 }
 
