@@ -152,16 +152,15 @@ fn report(mut documents: Documents, arguments: &Arguments) -> CommandResult {
         arguments.namespace.as_deref().unwrap_or("default"),
     );
     let objects = &documents.objects;
-    let mut findings = if arguments.uses_cluster || arguments.cluster.is_given() {
+    let uses_cluster = arguments.uses_cluster || arguments.cluster.is_given();
+    let mut findings = if uses_cluster {
         with_cluster::after_applying(objects, arguments)?
     } else {
         findings_of(objects, installation(objects, arguments))
     };
-    findings.extend(
-        objects
-            .iter()
-            .filter_map(|object| ca_secret::check(object, &arguments.system_namespace)),
-    );
+    let active_roots = || uses_cluster.then(|| with_cluster::roots(arguments))?;
+    let check_ca = |object| ca_secret::check(object, &arguments.system_namespace, active_roots);
+    findings.extend(objects.iter().filter_map(check_ca));
     Ok(render(findings, &documents, arguments))
 }
 

@@ -13,7 +13,12 @@ use serde::Deserialize as _;
 
 use super::Finding;
 
-pub(super) fn check(object: &Document, system_namespace: &str) -> Option<Finding> {
+/// `active_roots` yields the roots that the cluster's proxies trust, if a cluster is analyzed.
+pub(super) fn check(
+    object: &Document,
+    system_namespace: &str,
+    active_roots: impl FnOnce() -> Option<String>,
+) -> Option<Finding> {
     // `kubectl create secret --dry-run` prints no namespace unless it is given one.
     let is_for_mesh = [system_namespace, "default"].contains(&object.namespace());
     if object.kind() != "Secret" || object.name() != PLUGGED_IN_SECRET || !is_for_mesh {
@@ -37,8 +42,14 @@ pub(super) fn check(object: &Document, system_namespace: &str) -> Option<Finding
         linkerd: None,
         serving: hosts.iter().flat_map(|host| host.parse()).collect(),
     };
-    let refusal = Ca::check(&material, &names, SystemTime::now()).err()?;
-    Some(finding(&refusal.to_string()))
+    match Ca::check(&material, &names, SystemTime::now()) {
+        Err(refusal) => Some(finding(&refusal.to_string())),
+        Ok(ca) if ca.has_a_root_of(&active_roots()?) => None,
+        Ok(_) => Some(finding(
+            "it has none of the roots that the mesh trusts now, so the control plane would keep its current CA. Rotate the \
+             root in steps, and keep both roots until all clients trust both",
+        )),
+    }
 }
 
 #[cfg(test)]
@@ -50,7 +61,7 @@ mod tests {
 
     use super::*;
 
-    fn constrained_to(domain: &str) -> Option<Finding> {
+    fn secret(domain: &str) -> Document {
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.name_constraints = Some(NameConstraints {
@@ -64,7 +75,20 @@ mod tests {
             "data": {"tls.key": ByteString(key.serialize_pem().into())},
             "stringData": {"tls.crt": root, "ca.crt": root},
         });
-        check(&secret.into(), "istio-system")
+        secret.into()
+    }
+
+    fn constrained_to(domain: &str) -> Option<Finding> {
+        check(&secret(domain), "istio-system", || None)
+    }
+
+    #[test]
+    fn a_ca_must_keep_a_root_of_the_running_mesh() {
+        let [active, other] = ["istio-system.svc"; 2].map(secret);
+        let roots = || Some(active.value["stringData"]["ca.crt"].as_str()?.to_owned());
+        assert!(check(&active, "istio-system", roots).is_none());
+        let message = check(&other, "istio-system", roots).unwrap().to_string();
+        assert!(message.contains("none of the roots"), "{message}");
     }
 
     #[test]

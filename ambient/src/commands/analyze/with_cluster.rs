@@ -35,6 +35,18 @@ fn mesh(arguments: &Arguments) -> Ztunnels {
     )
 }
 
+/// The roots that the mesh publishes, as PEM. `None` if no mesh runs.
+pub(super) fn roots(arguments: &Arguments) -> Option<String> {
+    let namespace = &arguments.system_namespace;
+    let path = format!("/api/v1/namespaces/{namespace}/configmaps");
+    let found = arguments
+        .cluster
+        .find::<Object>(&path, "istio-ca-root-cert");
+    let found =
+        found.inspect_err(|error| note(format_args!("the roots are not compared: {error}")));
+    found.ok()??.data.remove("root-cert.pem")
+}
+
 pub(super) fn current(arguments: &Arguments) -> Result<Vec<Finding>, Error> {
     if let Some(namespace) = &arguments.namespace {
         arguments.cluster.check_namespace(namespace)?;

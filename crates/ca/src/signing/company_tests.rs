@@ -62,7 +62,7 @@ impl Pki {
         );
     }
 
-    fn check(&self) -> Result<(), CaError> {
+    fn check(&self) -> Result<Ca, CaError> {
         let names = IssuedNames {
             trust_domain: TrustDomain::default(),
             linkerd: None,
@@ -246,4 +246,91 @@ fn a_file_in_another_encoding_says_how_to_convert_it() {
         let refusal = pki.check().unwrap_err().to_string();
         assert!(refusal.contains(advice), "{conversion}: {refusal}");
     }
+}
+
+/// Three levels. `renewed` is the issuing CA for 60 days, and `1` the same for 2 days.
+fn with_renewed_issuing_ca() -> Pki {
+    let pki = Pki::new(&[&format!("{P256} -subj /CN=root -days 90")]);
+    let request =
+        "openssl req -config config -x509 -nodes -addext basicConstraints=critical,CA:TRUE";
+    pki.run(&format!(
+        "mv ca-key.pem root.key
+         {request} {P256} -subj /CN=issuing -days 2 -CA 0 -CAkey root.key -keyout issuing.key -out 1
+         {request} -key issuing.key -subj /CN=issuing -days 60 -CA 0 -CAkey root.key -out renewed
+         {request} {P256} -subj /CN=mesh -days 30 -CA 1 -CAkey issuing.key -keyout ca-key.pem -out ca-cert.pem
+         {request} -key root.key -subj /CN=root -days 2 -out old-root
+         {request} {P256} -subj /CN=other -days 90 -keyout other.key -out other-root
+         {request} -key issuing.key -subj /CN=issuing -days 80 -CA other-root -CAkey other.key -out cross-signed"
+    ));
+    pki
+}
+
+#[test]
+fn the_latest_certificate_of_a_renewed_ca_counts_in_any_order() {
+    let pki = with_renewed_issuing_ca();
+    let later = SystemTime::now() + 10 * DAY;
+    for (chain, roots) in [
+        ("1 renewed", "0"),
+        ("renewed 1", "0"),
+        ("renewed", "old-root 0"),
+        ("renewed", "0 old-root"),
+        // This one lasts longer, but its root is not trusted.
+        ("cross-signed renewed other-root", "0"),
+    ] {
+        pki.run(&format!(
+            "cat {chain} >cert-chain.pem; cat {roots} >root-cert.pem"
+        ));
+        let ca = pki.check().unwrap();
+        assert!(ca.check_validity(later).is_ok(), "{chain}; {roots}");
+        assert!(ca.signing_root().unwrap().not_after > later, "{roots}");
+        pki.assert_signs();
+    }
+}
+
+#[test]
+fn an_issuer_that_expired_before_the_ca_was_issued_is_named() {
+    let (root_key, key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
+    let params = |name: &str, first_year: i32, last_year: i32| {
+        let mut params = CertificateParams::default();
+        params
+            .distinguished_name
+            .push(rcgen::DnType::CommonName, name);
+        params.is_ca = IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
+        params.not_before = rcgen::date_time_ymd(first_year, 1, 1);
+        params.not_after = rcgen::date_time_ymd(last_year, 1, 1);
+        params
+    };
+    let root = rcgen::CertifiedIssuer::self_signed(params("root", 2000, 2010), root_key).unwrap();
+    let signer = params("mesh", 2020, 3000).signed_by(&key, &root).unwrap();
+
+    let pki = Pki(tempfile::tempdir().unwrap());
+    for (name, pem) in [
+        ("ca.crt", root.pem()),
+        ("tls.crt", signer.pem()),
+        ("tls.key", key.serialize_pem()),
+    ] {
+        fs::write(pki.0.path().join(name), pem).unwrap();
+    }
+    let refusal = pki.check().unwrap_err().to_string();
+    assert!(
+        refusal.contains("ca.crt expired on 2010-01-01"),
+        "{refusal}"
+    );
+}
+
+#[test]
+fn a_pss_signature_with_a_long_salt_says_what_to_ask_for() {
+    let signed_with = |salt: &str| {
+        let signature = format!("-sigopt rsa_padding_mode:pss -sigopt rsa_pss_saltlen:{salt}");
+        Pki::new(&[
+            &format!("{RSA} -subj /CN=root"),
+            &format!("{P256} -subj /CN=mesh {signature}"),
+        ])
+    };
+    signed_with("digest").assert_signs();
+    let refusal = signed_with("max").check().unwrap_err().to_string();
+    assert!(
+        refusal.contains("a salt as long as the digest"),
+        "{refusal}"
+    );
 }

@@ -9,12 +9,14 @@ use std::time::{Duration, SystemTime};
 use identity::PeerRole;
 use rcgen::{ExtendedKeyUsagePurpose, SanType};
 use rustls_pki_types::CertificateDer;
+use rustls_pki_types::pem::PemObject as _;
 use spiffe::{LinkerdDomain, SpiffeId, TrustDomain};
 
 use super::{
     Ca, CaError, CaMaterial, CertLifetimes, ServingName, SignError, WORKLOAD_USAGES, serving_names,
     workload_names,
 };
+use crate::rotation::TrustAnchor;
 
 /// The names that the control plane puts into certificates.
 #[derive(Debug, Clone)]
@@ -34,15 +36,32 @@ impl Ca {
         material: &CaMaterial,
         names: &IssuedNames,
         now: SystemTime,
-    ) -> Result<(), CaError> {
+    ) -> Result<Self, CaError> {
         let ca = Self::load(material, CertLifetimes::default())?;
         ca.verify(names)?;
-        ca.check_validity(now)
+        ca.check_validity(now)?;
+        Ok(ca)
+    }
+
+    /// Whether one of its roots has the name and the key of a certificate in `pem`.
+    pub fn has_a_root_of(&self, pem: &str) -> bool {
+        CertificateDer::pem_slice_iter(pem.as_bytes())
+            .flatten()
+            .any(|der| {
+                x509_parser::parse_x509_certificate(&der).is_ok_and(|(_, root)| {
+                    self.bundle
+                        .anchors
+                        .contains(&TrustAnchor::from_certificate(&root))
+                })
+            })
     }
 
     /// Checks that proxies accept a workload's certificate in both roles, and the serving certificate. The validity period is
     /// checked separately, so this verifies them as of just before the chain expires.
     pub(crate) fn verify(&self, names: &IssuedNames) -> Result<(), CaError> {
+        // There is no such time if one certificate expired before another was issued.
+        self.check_validity(self.signing.chain.not_before().into())?;
+
         let location = &self.signing.chain.path;
         let not_issued = |error: SignError| CaError::SelfTest {
             location: location.clone(),

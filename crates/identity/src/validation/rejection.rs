@@ -29,7 +29,8 @@ pub enum ChainRejection {
     ExtendedKeyUsage,
     #[error(
         "a certificate in the chain is signed with an algorithm or a key that proxies do not support, such as SHA-1. Ask your \
-         PKI team to sign with SHA-256 or SHA-384, and with ECDSA or RSA of at least 2048 bits"
+         PKI team to sign with SHA-256 or SHA-384, and with ECDSA or RSA of at least 2048 bits. RSA-PSS needs a salt as long as \
+         the digest"
     )]
     SignatureAlgorithm,
     #[error(
