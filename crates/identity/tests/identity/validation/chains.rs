@@ -46,6 +46,7 @@ deviations![
     UnknownExtension,
     PermitsName,
     ExcludesName,
+    ExcludesDirectory,
     PolicyConstraints,
     OtherSigningKey,
     OtherIssuerName,
@@ -65,6 +66,8 @@ impl Deviation {
     fn apply(self, params: &mut CertificateParams) {
         const ANY_POLICY: [u8; 10] = [0x30, 8, 0x30, 6, 6, 4, 0x55, 0x1d, 0x20, 0];
         const INHIBIT_MAPPING: [u8; 5] = [0x30, 3, 0x81, 1, 0];
+        // Excludes the directory name O=x.
+        const EXCLUDED: [u8; 22] = *b"\x30\x14\xa1\x12\x30\x10\xa4\x0e\x30\x0c\x31\x0a\x30\x08\x06\x03\x55\x04\x0a\x0c\x01x";
         const NULL: [u8; 2] = [5, 0];
         let critical = |oid: &[u64], value: &[u8]| {
             let mut extension = CustomExtension::from_oid_content(oid, value.to_vec());
@@ -99,6 +102,9 @@ impl Deviation {
             }
             Self::PermitsName => params.name_constraints = Some(permitting("example.test")),
             Self::ExcludesName => params.name_constraints = Some(permitting("other.test")),
+            // A certificate has at most one such extension.
+            Self::ExcludesDirectory if params.name_constraints.is_some() => {}
+            Self::ExcludesDirectory => extensions.push(critical(&[2, 5, 29, 30], &EXCLUDED)),
             Self::PolicyConstraints => extensions.push(critical(&[2, 5, 29, 36], &INHIBIT_MAPPING)),
             Self::Version1 | Self::OtherSigningKey | Self::OtherIssuerName | Self::P384 => {}
         }
