@@ -463,7 +463,7 @@ fn an_agent_without_its_run_directory_finds_the_running_pods_again() {
         account: "web",
         node: Node::B,
         annotations: "",
-        containers: SERVER,
+        containers: &format!("{SERVER}  restartPolicy: Never\n"),
     };
     lab.apply(&pod.manifest()).unwrap();
     lab.wait_ready("shop/orphan").unwrap();
@@ -511,10 +511,13 @@ fn an_agent_without_its_run_directory_finds_the_running_pods_again() {
         entry.field("dst.hbone_addr").is_some(),
         "no tunnel: {entry}"
     );
-    lab.delete("pod", "shop/orphan").unwrap();
+
+    // The Pod object stays, because the agent would also remove the sandbox on its deletion.
+    lab.kill("shop/orphan").unwrap();
     let ended = connection.wait_closed(HANG_TIMEOUT).unwrap();
     assert!(!ended.is_done(), "{ended:?}");
-    lab.wait_gone("shop/orphan").unwrap();
     lab.wait_for_log(agent, &["sandbox is gone", "name=\"orphan\""])
         .unwrap();
+    lab.delete("pod", "shop/orphan").unwrap();
+    lab.wait_gone("shop/orphan").unwrap();
 }
