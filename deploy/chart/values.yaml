@@ -67,6 +67,9 @@ networkPolicy:
   # Whether the IPAM agent lets tunnels pass, and leaves their traffic to the mesh. On a running cluster, set it only after
   # `enforce` has been rolled out.
   passTunnels: false
+  # Whether the IPAM agent enforces CiliumNetworkPolicies as far as they translate, and with `enforce` the mesh too. It needs
+  # Culvert's pod network.
+  cilium: false
 capture:
   # Whether connect() succeeds only if the server accepts. The label culvert.io/hold-syn of a namespace or a pod overrides it
   # (docs/application-behaviour.md).

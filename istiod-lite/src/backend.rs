@@ -345,12 +345,13 @@ fn watch_specs(config: &Config) -> impl Iterator<Item = WatchSpec> {
         Feature::Ingresses => config.ingress && config.kubernetes_ingress != Some(false),
         Feature::Linkerd => installation.linkerd.is_some(),
         Feature::CidrGroups => installation.cidr_groups,
+        Feature::CiliumPolicies => installation.enforces_cilium_policy,
     };
     Kind::listed()
         .filter(is_enabled)
         .filter_map(move |kind| match kind {
-            // One may close a gateway, which must not open while the control plane starts.
-            Kind::EnvoyFilter => Some(WatchSpec::all(kind).required()),
+            // One may close a gateway or a pod, which must not open while the control plane starts.
+            Kind::EnvoyFilter | Kind::CiliumNetworkPolicy => Some(WatchSpec::all(kind).required()),
             Kind::NetworkPolicy if installation.enforces_network_policy => {
                 Some(WatchSpec::all(kind).required())
             }

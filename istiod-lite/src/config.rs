@@ -206,10 +206,14 @@ impl Config {
         let source = source(&mut reader);
         let mesh = mesh(&mut reader);
         let revisions = list(&mut reader, "REVISION", None);
+        // Cilium's policies add to NetworkPolicies, and may refer to CIDR groups.
+        let enforces_cilium_policy: bool = reader.parse("ENFORCE_CILIUM_NETWORK_POLICY");
         let installation = Installation {
+            enforces_cilium_policy,
             linkerd: linkerd(&mut reader),
             remote_trust_domains: reader.parse("REMOTE_TRUST_DOMAINS"),
-            enforces_network_policy: reader.parse("ENFORCE_NETWORK_POLICY"),
+            enforces_network_policy: reader.parse::<bool>("ENFORCE_NETWORK_POLICY")
+                || enforces_cilium_policy,
             exclusion_namespaces: reader.list("TRAFFIC_EXCLUSION_NAMESPACES"),
             cidr_groups: reader.parse("CIDR_GROUPS_ENABLED"),
             ingress_namespace: Some(reader.parse::<String>("K8S_INGRESS_NS"))

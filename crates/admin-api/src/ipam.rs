@@ -43,6 +43,10 @@ pub struct Health<P> {
 pub struct NetworkPolicyStatus {
     /// How many addresses of the node's pods a policy selects.
     pub isolated_addresses: usize,
+    /// Whether it enforces CiliumNetworkPolicies too.
+    pub enforces_cilium_policy: bool,
+    /// Of each of those, the first part that does not translate.
+    pub untranslated: Vec<String>,
     /// The latest distinct ones, the newest first.
     pub denied: Vec<DeniedPacket>,
 }

@@ -76,6 +76,22 @@ const GROUPS: &[Group] = &[
         ],
     },
     Group {
+        values: "ipam.enabled=true,networkPolicy.enforce=true,networkPolicy.cilium=true",
+        files: &[
+            (
+                "ipam/cilium-policies/crd.yaml",
+                &["ipam/cilium-policies/crd.yaml"],
+            ),
+            (
+                "ipam/cilium-policies/rbac.yaml",
+                &[
+                    "ipam/cilium-policies/istiod.yaml",
+                    "ipam/cilium-policies/rbac.yaml",
+                ],
+            ),
+        ],
+    },
+    Group {
         values: "ipam.mode=eni",
         files: &[("ipam/eni/rbac.yaml", &["ipam/eni/rbac.yaml"])],
     },

@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! CiliumCIDRGroup, which an AuthorizationPolicy can refer to. Cilium's other kinds are in `ipam-core`.
+//! CiliumNetworkPolicy, and CiliumCIDRGroup, which an AuthorizationPolicy can refer to as well. Cilium's other kinds are in `ipam-core`.
 
 use serde::{Deserialize, Serialize};
+use serde_json::Value;
 
 use crate::defect::Defect;
 use crate::kubernetes::ObjectMeta;
@@ -21,4 +22,15 @@ pub struct CiliumCIDRGroup {
 pub struct CIDRGroupSpec {
     #[serde(rename = "externalCIDRs")]
     pub external_cidrs: Vec<String>,
+}
+
+/// Its specs stay JSON until they are translated, so that a part that cannot be read affects only its own rule.
+#[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]
+#[serde(default)]
+pub struct CiliumNetworkPolicy {
+    pub metadata: ObjectMeta,
+    #[serde(skip_serializing_if = "Value::is_null")]
+    pub spec: Value,
+    #[serde(skip_serializing_if = "Vec::is_empty")]
+    pub specs: Vec<Value>,
 }

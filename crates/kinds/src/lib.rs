@@ -50,7 +50,7 @@ pub mod slim;
 mod status_patch;
 mod tree;
 
-pub use cilium::{CIDRGroupSpec, CiliumCIDRGroup};
+pub use cilium::{CIDRGroupSpec, CiliumCIDRGroup, CiliumNetworkPolicy};
 pub use defect::{Defect, Loss, UnknownFields};
 pub use diagnostic::{Diagnostic, Severity};
 pub use documents::{Document, Documents};

@@ -4,6 +4,8 @@
 //! An invalid peer or port is left out, which allows less. With an invalid scope the policy isolates all pods of its
 //! namespace, and allows nothing.
 
+pub mod cilium;
+
 use ipnet::IpNet;
 use k8s_openapi::api::networking::v1::{IPBlock, NetworkPolicyPeer, NetworkPolicyPort};
 use k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
@@ -38,6 +40,7 @@ pub fn parse(object: &NetworkPolicy, problems: &mut Vec<Problem>) -> Policy {
         selector: network_policy::Selector::default(),
         ingress: Some(Vec::new()),
         egress: Some(Vec::new()),
+        closed: Vec::new(),
     };
     let mut refuse = |field, reason: String| {
         let reason =

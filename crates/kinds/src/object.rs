@@ -11,7 +11,7 @@ use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
 
-use crate::cilium::CiliumCIDRGroup;
+use crate::cilium::{CiliumCIDRGroup, CiliumNetworkPolicy};
 use crate::defect::Defect;
 use crate::gateway_api::*;
 use crate::gateway_policy::GatewayPolicy;
@@ -87,6 +87,7 @@ pub enum Feature {
     Ingresses,
     Linkerd,
     CidrGroups,
+    CiliumPolicies,
 }
 
 /// What the control plane reads of a kind.
@@ -378,6 +379,7 @@ objects! {
     }
     cilium {
         CiliumCIDRGroup, "ciliumcidrgroups", Cluster, CidrGroups, Objects, Absent, "cilium.io", ["v2", "v2alpha1"];
+        CiliumNetworkPolicy, "ciliumnetworkpolicies", Namespace, CiliumPolicies, Objects, Absent, "cilium.io", ["v2"];
     }
     // In no list: only the objects that a gateway or a plugin refers to are read from an API server.
     by_name {

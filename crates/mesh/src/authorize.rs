@@ -18,7 +18,7 @@ use std::sync::Arc;
 
 use spiffe::SpiffeId;
 
-pub use self::cause::{network_policy_cause, policy_object, rule_object};
+pub use self::cause::{network_policy_cause, network_policy_object, policy_object, rule_object};
 pub use self::explain::explain;
 use crate::policy::{
     Action, Clause, Enforcement, Match, Policy, RequestRules, Rule, RulesDigest,
@@ -113,6 +113,11 @@ impl PolicySet {
     pub fn names(&self) -> impl Iterator<Item = PolicyName> + '_ {
         let all = self.deny.iter().chain(&self.allow).chain(&self.dry_run);
         all.map(|policy| PolicyName::from_policy(policy))
+    }
+
+    /// The names of its enforced ALLOW policies.
+    pub fn allow_names(&self) -> impl Iterator<Item = PolicyName> + '_ {
+        self.allow.iter().map(|it| PolicyName::from_policy(it))
     }
 
     /// Whether there is nothing to enforce or log.

@@ -47,7 +47,7 @@ pub use address::{
 };
 pub use authorize::{
     Connection, Decision, DenyReason, DryRun, PolicyName, PolicySet, RuleName, authorize, explain,
-    network_policy_cause, policy_object, rule_object,
+    network_policy_cause, network_policy_object, policy_object, rule_object,
 };
 pub use balance::{NoEndpoint, PortRule, Upstream};
 pub use batch::{AddressBatch, PolicyBatch, Rejection, Update};

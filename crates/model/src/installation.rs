@@ -23,6 +23,8 @@ pub struct Installation {
     pub cidr_groups: bool,
     /// Whether proxies get the NetworkPolicies, and the labels of pods.
     pub enforces_network_policy: bool,
+    /// Whether they get the CiliumNetworkPolicies too.
+    pub enforces_cilium_policy: bool,
     /// The namespaces whose pods may exempt traffic from capture.
     pub exclusion_namespaces: Vec<String>,
     pub consent: Consent,
@@ -46,6 +48,7 @@ impl Installation {
             linkerd: None,
             cidr_groups: false,
             enforces_network_policy: false,
+            enforces_cilium_policy: false,
             exclusion_namespaces: Vec::new(),
             single_waypoint: true,
             remote_trust_domains: spiffe::RemoteTrustDomains::default(),

@@ -13,13 +13,16 @@ use std::fmt;
 use std::net::IpAddr;
 use std::sync::Arc;
 
-pub use policy::{IpBlock, Peer, PodGroup, Policy, Ports, Requirement, Rule, Selector};
+pub use policy::{IpBlock, NodeGroup, Peer, PodGroup, Policy, Ports, Requirement, Rule, Selector};
 
 /// The label that every namespace has, with its name.
 pub const NAMESPACE_NAME_LABEL: &str = "kubernetes.io/metadata.name";
 
 /// With the value `true`, marks a policy that only opens the tunnel's port at another CNI. Proxies ignore it, so applications gain nothing by it.
 pub const TUNNEL_POLICY_LABEL: &str = "culvert.io/opens-tunnel-port";
+
+/// Starts the name of a policy that is translated from a CiliumNetworkPolicy. No NetworkPolicy can have such a name.
+pub const CILIUM_PREFIX: &str = "cilium:";
 
 /// The port of HBONE.
 pub const TUNNEL_PORT: u16 = 15008;
@@ -110,6 +113,19 @@ pub struct Endpoint {
     pub ip: IpAddr,
     /// `None` unless the address is that of a pod of this cluster with a network namespace of its own.
     pub pod: Option<Arc<Pod>>,
+    /// Whether it is an end of tunnels, which the node's packet filter may let pass.
+    pub is_in_mesh: bool,
+}
+
+impl Endpoint {
+    /// An address of which nothing else is known.
+    pub fn unknown(ip: IpAddr) -> Self {
+        Self {
+            ip,
+            pod: None,
+            is_in_mesh: false,
+        }
+    }
 }
 
 /// A connection, or the datagrams between two ports, after a Service's address is replaced with its endpoint's.
@@ -221,15 +237,44 @@ impl Denial {
 impl fmt::Display for Denial {
     fn fmt(&self, f: &mut fmt::Formatter<'_>) -> fmt::Result {
         let direction = self.direction.as_str();
-        write!(
-            f,
-            "not allowed by the {direction} rules of NetworkPolicy {}",
-            self.policies.join(", ")
-        )?;
+        write!(f, "not allowed by the {direction} rules of")?;
+        let mut previous_kind = None;
+        for Origin { kind, key } in self.policies.iter().map(|key| Origin::of(key)) {
+            match previous_kind.replace(kind) {
+                None => write!(f, " {kind} {key}")?,
+                Some(previous) if previous == kind => write!(f, ", {key}")?,
+                Some(_) => write!(f, ", {kind} {key}")?,
+            }
+        }
         if self.others > 0 {
             write!(f, " and {} more", self.others)?;
         }
         Ok(())
+    }
+}
+
+/// The object that a policy is translated from.
+pub struct Origin {
+    pub kind: &'static str,
+    /// NAMESPACE/NAME.
+    pub key: String,
+}
+
+impl Origin {
+    /// `key` is NAMESPACE/NAME of a [`Policy`].
+    pub fn of(key: &str) -> Self {
+        let Some((namespace, name)) = key.split_once(CILIUM_PREFIX) else {
+            return Self {
+                kind: "NetworkPolicy",
+                key: key.to_owned(),
+            };
+        };
+        // An entry of `specs` has its index after the name.
+        let name = name.split(':').next().unwrap_or(name);
+        Self {
+            kind: "CiliumNetworkPolicy",
+            key: format!("{namespace}{name}"),
+        }
     }
 }
 
@@ -248,14 +293,28 @@ pub fn evaluate<'p>(
     }
 
     let mut isolating = Vec::new();
+    let mut allowing = None;
     for policy in policies {
+        let closes = policy.closed.contains(&direction);
+        if allowing.is_some() && !closes {
+            continue;
+        }
         let Some(rules) = policy.rules_for(subject, direction) else {
             continue;
         };
-        if rules.iter().any(|rule| rule.allows(flow, direction)) {
-            return Verdict::Allowed(policy);
+        if closes {
+            (isolating, allowing) = (vec![policy], None);
+            break;
         }
-        isolating.push(policy);
+        if rules.iter().any(|rule| rule.allows(flow, direction)) {
+            allowing = Some(policy);
+        } else {
+            isolating.push(policy);
+        }
+    }
+
+    if let Some(policy) = allowing {
+        return Verdict::Allowed(policy);
     }
     Denial::new(direction, &isolating).map_or(Verdict::NotIsolated, Verdict::Denied)
 }

@@ -19,6 +19,8 @@ pub struct Policy {
     /// `None` if it does not isolate in this direction.
     pub ingress: Option<Vec<Rule>>,
     pub egress: Option<Vec<Rule>>,
+    /// Of the directions in which it isolates, those in which no other policy allows anything either.
+    pub closed: Vec<Direction>,
 }
 
 impl Policy {
@@ -90,6 +92,18 @@ pub enum Peer {
     Pods(PodGroup),
     /// It matches the addresses of pods too.
     Block(IpBlock),
+    /// Like a block, without pods. The node's packet filter leaves out the nodes too.
+    Outside(IpBlock),
+    /// Only the node's packet filter knows their addresses. Here it matches whatever that filter decides.
+    Nodes(NodeGroup),
+}
+
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord, Hash)]
+pub enum NodeGroup {
+    /// The node of the isolated pod.
+    Own,
+    Others,
+    ApiServers,
 }
 
 impl Peer {
@@ -98,6 +112,8 @@ impl Peer {
             Self::Any => true,
             Self::Pods(group) => endpoint.pod.as_ref().is_some_and(|pod| group.contains(pod)),
             Self::Block(block) => block.contains(endpoint.ip),
+            Self::Outside(block) => endpoint.pod.is_none() && block.contains(endpoint.ip),
+            Self::Nodes(_) => endpoint.pod.is_none() && !endpoint.is_in_mesh,
         }
     }
 }

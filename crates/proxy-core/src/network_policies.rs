@@ -24,7 +24,7 @@ thread_local! {
 #[derive(PartialEq, Eq, Hash)]
 struct Key {
     /// A pod whose labels change gets another allocation.
-    ends: [(IpAddr, Option<*const Pod>); 2],
+    ends: [(IpAddr, Option<*const Pod>, bool); 2],
     protocol: Protocol,
     port: u16,
     direction: Direction,
@@ -72,7 +72,7 @@ pub fn in_family_of(client: IpAddr, pod: &Workload, address: IpAddr) -> IpAddr {
 pub fn refresh(store: &Store, network: &str, flow: &mut Flow) {
     for end in [&mut flow.source, &mut flow.destination] {
         if let Some(workload) = store.workload_by_ip(network, end.ip) {
-            end.pod.clone_from(&workload.network_policy);
+            *end = workload.policy_endpoint(end.ip);
         }
     }
 }
@@ -86,7 +86,7 @@ pub fn check(store: &Store, flow: &Flow, directions: &[Direction]) -> Result<(),
     directions.iter().try_for_each(|&direction| {
         let key = Key {
             ends: [&flow.source, &flow.destination]
-                .map(|end| (end.ip, end.pod.as_ref().map(Arc::as_ptr))),
+                .map(|end| (end.ip, end.pod.as_ref().map(Arc::as_ptr), end.is_in_mesh)),
             protocol: flow.protocol,
             port: flow.port,
             direction,

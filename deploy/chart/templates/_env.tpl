@@ -47,6 +47,9 @@ whose entries replace those of the same name. They come last, so that they can r
 {{- end }}
 {{- if (.Values.networkPolicy).enforce }}
 - {name: ENFORCE_NETWORK_POLICY, value: "true"}
+{{- if .settings.ipam.ciliumPolicies }}
+- {name: ENFORCE_CILIUM_NETWORK_POLICY, value: "true"}
+{{- end }}
 {{- end }}
 {{- with (.Values.capture).trafficExclusionNamespaces }}
 - {name: TRAFFIC_EXCLUSION_NAMESPACES, value: {{ join "," . | quote }}}

@@ -125,6 +125,11 @@
 {{- if not .Values.networkPolicy.enforce }}{{ fail "networkPolicy.passTunnels needs networkPolicy.enforce=true: otherwise the tunnels would open every port of mesh pods" }}{{ end }}
 {{- $agentEnv = set $agentEnv "CILIUM_MESH_ENFORCES_NETWORK_POLICY" "true" }}
 {{- end }}
+{{- $ciliumPolicies := (.Values.networkPolicy).cilium | default false }}
+{{- if $ciliumPolicies }}
+{{- if not $pods }}{{ fail "networkPolicy.cilium needs Culvert's pod network, whose agent knows the nodes' addresses: set ipam.enabled=true" }}{{ end }}
+{{- $agentEnv = set $agentEnv "CILIUM_ENFORCE_CILIUM_NETWORK_POLICY" "true" }}
+{{- end }}
 {{- range $value, $name := dict "subscriptionID" "SUBSCRIPTION_ID" "resourceGroup" "RESOURCE_GROUP" "tenantID" "TENANT_ID" "clientID" "CLIENT_ID" }}
 {{- with dig "azure" $value "" $values }}{{ $operatorEnv = set $operatorEnv (print "AZURE_" $name) . }}{{ end }}
 {{- end }}
@@ -186,6 +191,7 @@
   "loadBalancer" (and $enabled $loadBalancer)
   "nodeIpam" $nodeIpam
   "cidrGroups" (dig "cidrGroups" "enabled" false $values)
+  "ciliumPolicies" $ciliumPolicies
   "operator" (and $enabled $hasOperator | ternary (include "culvert.ipam.workload" (list $values $operator $operatorRows $operatorEnv $operator.extraArgs list) | fromJson) dict)
   "agent" ($pods | ternary (include "culvert.ipam.workload" (list $values $values.agent $agentRows $agentEnv $values.extraArgs (list $l2Key $bgpKey)) | fromJson) dict)
   "l2" ($l2 | ternary (include "culvert.ipam.workload" (list $values $values.l2announcements $l2Rows $noPods $values.extraArgs (list $bgpKey $metricsKey)) | fromJson) dict)

@@ -45,6 +45,8 @@ const FILES: &[(&str, &str)] = embedded![
     "node-ipam/rbac.yaml",
     "eni/rbac.yaml",
     "cidr-groups/rbac.yaml",
+    "cilium-policies/crd.yaml",
+    "cilium-policies/rbac.yaml",
 ];
 
 /// Whether and how a lab runs `ipam`.

@@ -5,7 +5,7 @@ use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
-use e2e::topology::Node;
+use e2e::topology::{Node, external};
 use serde_json::json;
 
 use crate::cli::ambient;
@@ -77,5 +77,59 @@ fn generated_policies_open_the_tunnel_and_no_other_port() -> Result<()> {
     lab.require_denied("shop/client", &["get", &http])?;
     lab.require_denied("shop/stranger", &["echo", &echo])?;
     assert!(!connects(&lab, "outside/legacy", echo.parse()?)?);
+    Ok(())
+}
+
+#[test]
+fn a_cilium_policy_holds_in_the_agent_and_in_the_mesh() -> Result<()> {
+    let agent = [
+        "--enforce-cilium-network-policy=true",
+        "--mesh-enforces-network-policy=true",
+    ];
+    let lab = MeshLab::start("cluster-pool", &agent, &[], "")?;
+    lab.restart_control_plane_with("ENFORCE_CILIUM_NETWORK_POLICY=true")?;
+    let plain = lab.run_pod("outside/plain", Node::B, &json!({"labels": {"app": "web"}}))?;
+
+    let rules = "{endpointSelector: {matchLabels: {app: web}}, ingress: [
+          {fromEndpoints: [{matchLabels: {io.cilium.k8s.policy.serviceaccount: client, io.kubernetes.pod.namespace: shop}}], toPorts: [{ports: [{port: '9000'}]}]},
+          {fromCIDRSet: [{cidrGroupRef: office}], toPorts: [{ports: [{port: '9000'}]}]},
+          {fromEntities: [all], toPorts: [{ports: [{port: '8080'}], rules: {http: [{method: GET}]}}]}]}";
+    lab.apply(&format!(
+        "{{apiVersion: cilium.io/v2, kind: CiliumCIDRGroup, metadata: {{name: office}}, spec: {{externalCIDRs: ['{}/32']}}}}",
+        external().v4
+    ))?;
+    for namespace in ["shop", "outside"] {
+        lab.apply(&format!(
+            "{{apiVersion: cilium.io/v2, kind: CiliumNetworkPolicy, metadata: {{name: web, namespace: {namespace}}}, spec: {rules}}}"
+        ))?;
+    }
+
+    // The agent decides for a pod outside the mesh. The rule with an HTTP condition allows nothing.
+    let [echo, http] = [9000, 8080].map(|port| SocketAddr::from((plain.v4, port)));
+    wait("the agent enforces the policy", || {
+        ensure!(!connects(&lab, "outside/legacy", echo)?);
+        ensure!(connects(&lab, "external", echo)?);
+        ensure!(
+            lab.traffic("shop/client", &["echo", &echo.to_string()])?
+                .is_done()
+        );
+        Ok(())
+    })?;
+    assert!(!connects(&lab, "external", http)?);
+
+    // ztunnel decides inside the tunnel.
+    let [echo, http] = [9000, 8080].map(|port| lab.v4("shop/web-b", port).unwrap().to_string());
+    wait("the mesh enforces the policy", || {
+        lab.require_denied("shop/stranger", &["echo", &echo])?;
+        ensure!(lab.traffic("shop/client", &["echo", &echo])?.is_done());
+        Ok(())
+    })?;
+    lab.require_denied("shop/client", &["get", &http])?;
+
+    let (_, report) = ambient(&lab, "check")?;
+    assert!(
+        report.contains("toPorts.rules is not supported") && !report.contains("is not enforced"),
+        "{report}"
+    );
     Ok(())
 }

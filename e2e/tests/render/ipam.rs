@@ -57,6 +57,10 @@ fn each_part_adds_the_same_objects_with_helm_and_kustomize_and_nothing_when_off(
             with(&["cidr-groups"])?,
         ),
         (
+            "ipam.enabled=true,networkPolicy.enforce=true,networkPolicy.cilium=true",
+            with(&["crds", "", "cilium-policies"])?,
+        ),
+        (
             "ipam.enabled=true,ipam.mode=none,ipam.nodeIPAM.enabled=true,ipam.l2announcements.enabled=true,ipam.cidrGroups.enabled=true",
             with(&["crds", "services", "node-ipam", "l2", "cidr-groups"])?,
         ),

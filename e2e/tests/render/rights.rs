@@ -38,6 +38,14 @@ fn each_kind_has_its_rights_only_while_its_feature_is_on() -> Result<()> {
             "ingress=false,ipam.cidrGroups.enabled=true",
             &[Feature::CidrGroups],
         ),
+        (
+            "ingress=false,ipam.enabled=true,networkPolicy.cilium=true",
+            &[],
+        ),
+        (
+            "ingress=false,ipam.enabled=true,networkPolicy.cilium=true,networkPolicy.enforce=true",
+            &[Feature::CidrGroups, Feature::CiliumPolicies],
+        ),
     ] {
         let objects = helm(&[values])?;
         for kind in Kind::listed().chain([Kind::Secret]) {

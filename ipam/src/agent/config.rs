@@ -50,6 +50,7 @@ pub(super) struct Settings {
     /// `None` for the default of the installation.
     network_policy: Option<bool>,
     pub(super) mesh_enforces_network_policy: bool,
+    pub(super) enforces_cilium_policy: bool,
     /// `None` in other modes.
     pub(super) cloud: Option<NodeFlags>,
 }
@@ -89,6 +90,8 @@ pub(super) fn variables() -> Vec<Variable> {
             .flag("enable-k8s-networkpolicy").syntax(Syntax::BOOLEAN),
         variable("CILIUM_MESH_ENFORCES_NETWORK_POLICY", "false", "Let the mesh's tunnels pass NetworkPolicies; set it only with the control plane's ENFORCE_NETWORK_POLICY")
             .flag("mesh-enforces-network-policy").syntax(Syntax::BOOLEAN),
+        variable("CILIUM_ENFORCE_CILIUM_NETWORK_POLICY", "false", "Enforce CiliumNetworkPolicies too, as far as they translate to NetworkPolicies")
+            .flag("enforce-cilium-network-policy").syntax(Syntax::BOOLEAN),
         variable("CILIUM_IPAM_EXPIRATION", "10m",
             "How long an address stays allocated if its ADD does not finish").flag("ipam-expiration"),
     ]
@@ -128,6 +131,7 @@ impl Settings {
             datapath: datapath::Options::read(reader, common),
             network_policy: reader.optional_bool(NETWORK_POLICY),
             mesh_enforces_network_policy: reader.parse("CILIUM_MESH_ENFORCES_NETWORK_POLICY"),
+            enforces_cilium_policy: reader.parse("CILIUM_ENFORCE_CILIUM_NETWORK_POLICY"),
             cloud: NodeFlags::read(reader, common),
         };
         if settings.expiration.is_zero() {
@@ -183,8 +187,8 @@ impl Settings {
     }
 
     pub(super) fn enforces_network_policy(&self) -> bool {
-        self.network_policy
-            .unwrap_or(self.datapath.defaults == datapath::Defaults::V2)
+        let is_default = self.datapath.defaults == datapath::Defaults::V2;
+        self.enforces_cilium_policy || self.network_policy.unwrap_or(is_default)
     }
 
     /// Whether the node has one pod CIDR per family.

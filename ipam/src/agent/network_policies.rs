@@ -9,6 +9,7 @@
 //! A local pod's address comes from its allocation, so its rules exist before its interface does. The table of an earlier
 //! agent stays until all inputs are listed.
 
+mod cilium;
 mod denials;
 mod plan;
 mod view;
@@ -27,6 +28,7 @@ use ops::metrics::Metrics;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
+use self::cilium::CiliumView;
 use self::plan::Plan;
 use self::view::ClusterView;
 use super::state::State;
@@ -123,8 +125,11 @@ pub(super) async fn start(
     let missing = (!missing.is_empty()).then_some(NftError::MissingModules(missing));
     report.set_failure("rules that log denied packets", missing);
 
+    let node = &state.settings.node_name;
+    let has_cilium = state.settings.enforces_cilium_policy;
+    let cilium = has_cilium.then(|| CiliumView::watch(api, node));
     let enforcer = Enforcer {
-        view: ClusterView::watch(api, &state.settings.node_name),
+        view: ClusterView::watch(api, node, cilium),
         options: plan::Options {
             families: state.settings.families,
             log_group: has_log.then_some(denials::LOG_GROUP),
@@ -222,6 +227,7 @@ impl Enforcer {
         );
         self.state.policy_status.lock().isolated_addresses =
             BTreeSet::from_iter(plan.isolated.keys().map(|(ip, _)| ip)).len();
+        self.state.policy_status.lock().untranslated = self.view.untranslated();
         self.installed = Some(Arc::clone(&plan));
 
         let previous = self.applied.send_replace(Applied {

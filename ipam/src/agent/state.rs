@@ -252,7 +252,10 @@ impl State {
             network_policy: self
                 .settings
                 .enforces_network_policy()
-                .then(|| self.policy_status.lock().clone()),
+                .then(|| NetworkPolicyStatus {
+                    enforces_cilium_policy: self.settings.enforces_cilium_policy,
+                    ..self.policy_status.lock().clone()
+                }),
             ..self.problems.health()
         }
     }

@@ -31,6 +31,18 @@ pub const NETWORK_POLICIES: Resource = resource(
 );
 pub const LEASES: Resource = resource("coordination.k8s.io", &["v1"], "Lease", "leases");
 pub const CILIUM_NODES: Resource = resource("cilium.io", &["v2"], "CiliumNode", "ciliumnodes");
+pub const CILIUM_NETWORK_POLICIES: Resource = resource(
+    "cilium.io",
+    &["v2"],
+    "CiliumNetworkPolicy",
+    "ciliumnetworkpolicies",
+);
+pub const CIDR_GROUPS: Resource = resource(
+    "cilium.io",
+    &["v2", "v2alpha1"],
+    "CiliumCIDRGroup",
+    "ciliumcidrgroups",
+);
 pub const POD_IP_POOLS: Resource = resource(
     "cilium.io",
     &["v2", "v2alpha1"],

@@ -191,6 +191,8 @@ const VARIABLES: &[Variable] = &[
         .flag("traffic-exclusion-namespaces").syntax(Syntax::List),
     variable("ENFORCE_NETWORK_POLICY", "false", "Whether ztunnels and waypoints enforce Kubernetes NetworkPolicies on the ports and peers inside tunnels")
         .flag("enforce-network-policy").syntax(Syntax::BOOLEAN),
+    variable("ENFORCE_CILIUM_NETWORK_POLICY", "false", "Whether they enforce CiliumNetworkPolicies too, beside an IPAM agent that does; it implies ENFORCE_NETWORK_POLICY and CIDR_GROUPS_ENABLED")
+        .flag("enforce-cilium-network-policy").syntax(Syntax::BOOLEAN),
     variable("CIDR_GROUPS_ENABLED", "false", "Whether to read CiliumCIDRGroups, to which AuthorizationPolicies can refer")
         .flag("cidr-groups").syntax(Syntax::BOOLEAN),
     variable("LINKERD_ENABLED", "false",

@@ -145,7 +145,10 @@ impl Inbound<'_> {
     pub(crate) fn flow(&self, store: &Store, network: &str, workload: &Workload) -> Flow {
         let source = self
             .source(store, network, workload)
-            .unwrap_or_else(|ip| Endpoint { ip, pod: None });
+            .unwrap_or_else(|ip| Endpoint {
+                is_in_mesh: self.identity.is_some(),
+                ..Endpoint::unknown(ip)
+            });
         let address = in_family_of(source.ip, workload, self.destination.ip());
         Flow {
             source,

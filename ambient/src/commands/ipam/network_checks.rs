@@ -1,7 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Checks the paths between nodes, network policies and BGP. Each message ends with the fix. No I/O.
 
-use admin_api::ipam::{Path, Unreachable};
+use std::collections::BTreeSet;
+
+use admin_api::ipam::{NetworkPolicyStatus, Path, Unreachable};
 
 use super::inventory::{Inventory, SPEAKER};
 use super::pod_checks::Problems;
@@ -45,18 +47,30 @@ pub(super) fn policies(inventory: &Inventory) -> Problems {
                 .iter()
                 .any(|prefix| pod.metadata.name.starts_with(prefix))
     });
-    let mut reports = inventory.agents.values().flatten().peekable();
-    let is_enforced = has_engine
-        || (reports.peek().is_some() && reports.all(|health| health.network_policy.is_some()));
+    let reports = inventory.agents.values().flatten();
+    let reports = Vec::from_iter(reports.map(|health| health.network_policy.as_ref()));
+    let all_agents = |enforces: fn(&NetworkPolicyStatus) -> bool| {
+        !reports.is_empty() && reports.iter().all(|report| report.is_some_and(enforces))
+    };
+    let is_enforced = |kind: &str| match kind {
+        "NetworkPolicy" => has_engine || all_agents(|_| true),
+        "CiliumNetworkPolicy" => all_agents(|report| report.enforces_cilium_policy),
+        _ => false,
+    };
     let system_namespace = inventory
         .components
         .first()
         .map(|pod| &pod.0.metadata.namespace);
 
-    let mut problems = Vec::new();
+    // Every agent reports the same ones.
+    let untranslated = reports.iter().flatten().flat_map(|it| &it.untranslated);
+    let untranslated = BTreeSet::from_iter(untranslated).into_iter();
+    let mut problems = Vec::from_iter(
+        untranslated.map(|it| (Warning, format!("{it}; rewrite or remove that part"))),
+    );
     for policy in &inventory.network_policies {
         let (kind, metadata) = (&policy.kind, &policy.metadata);
-        if is_enforced && kind == "NetworkPolicy" {
+        if is_enforced(kind) {
             continue;
         }
         let name = object_name(kind, &metadata.namespace, &metadata.name);
@@ -66,6 +80,9 @@ pub(super) fn policies(inventory: &Inventory) -> Problems {
             true => (Warning, "every pod can read the control plane's metrics"),
             false if kind == "NetworkPolicy" => {
                 (Failure, "set the chart's ipam.k8sNetworkPolicy.enabled")
+            }
+            false if kind == "CiliumNetworkPolicy" => {
+                (Failure, "set the chart's networkPolicy.cilium")
             }
             false => (Failure, "use a NetworkPolicy or an AuthorizationPolicy"),
         };

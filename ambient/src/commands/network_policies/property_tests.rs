@@ -29,6 +29,7 @@ fn endpoints() -> Vec<(Role, Endpoint)> {
     let mut all = vec![(
         Role::Uncaptured,
         Endpoint {
+            is_in_mesh: false,
             ip: [192, 0, 2, 1].into(),
             pod: None,
         },
@@ -60,6 +61,7 @@ fn endpoints() -> Vec<(Role, Endpoint)> {
             all.push((
                 role,
                 Endpoint {
+                    is_in_mesh: false,
                     ip: [10, 0, 0, all.len() as u8].into(),
                     pod: Some(Arc::new(pod)),
                 },

@@ -48,6 +48,7 @@ fn pod(namespace: &str, app: &str, host: u8) -> Endpoint {
         is_unknown: false,
     };
     Endpoint {
+        is_in_mesh: false,
         ip: [10, 0, 0, host].into(),
         pod: Some(Arc::new(pod)),
     }
@@ -101,6 +102,7 @@ fn a_policy_isolates_the_pods_and_directions_that_it_names() {
 #[test]
 fn peers_match_by_namespace_labels_and_address() {
     let outside = Endpoint {
+        is_in_mesh: false,
         ip: [10, 1, 0, 1].into(),
         pod: None,
     };

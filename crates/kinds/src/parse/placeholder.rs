@@ -38,13 +38,16 @@ impl SecurityImpact {
         // The parser does not know whether Linkerd support is enabled, so Linkerd's kinds never block other objects.
         let unidentified = match kind {
             _ if kind.group() == POLICY_GROUP || has_security_settings => Self::None,
-            Kind::NetworkPolicy => Self::None,
+            Kind::NetworkPolicy | Kind::CiliumNetworkPolicy => Self::None,
             _ if kind.restricts_access() => Self::Unknown,
             _ => return Self::None,
         };
         let Ok(key) = key_of(node, kind) else {
-            let needs_placeholder =
-                is_server_route || matches!(kind, Kind::LinkerdServer | Kind::NetworkPolicy);
+            let needs_placeholder = is_server_route
+                || matches!(
+                    kind,
+                    Kind::LinkerdServer | Kind::NetworkPolicy | Kind::CiliumNetworkPolicy
+                );
             return match readable::with_valid_name(node) {
                 Some(named) if needs_placeholder && key_of(&named, kind).is_ok() => {
                     Self::assess(&named, kind, failure)

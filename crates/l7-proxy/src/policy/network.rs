@@ -57,6 +57,7 @@ fn source(xds: &XdsState, local: &LocalInfo, caller: InboundCaller<'_>) -> Endpo
     // A pod can connect before its address is published. Its certificate shows which policies might select it.
     let unknown = || Endpoint {
         ip: caller.ip.to_canonical(),
+        is_in_mesh: caller.identity.is_some(),
         pod: caller.identity.map(|identity| {
             Arc::new(Pod {
                 namespace: identity.namespace().into(),

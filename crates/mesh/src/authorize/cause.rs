@@ -40,11 +40,14 @@ pub fn rule_object(key: &str, rule: usize) -> Option<ObjectRef> {
 }
 
 pub fn network_policy_cause(denial: &network_policy::Denial) -> Cause {
-    let objects = denial
-        .policies
-        .iter()
-        .map(|key| ObjectRef::new("NetworkPolicy", key));
+    let objects = denial.policies.iter().map(|key| network_policy_object(key));
     Cause::new(Code::NetworkPolicy, objects)
+}
+
+/// The object that the evaluator's policy NAMESPACE/NAME comes from.
+pub fn network_policy_object(key: &str) -> ObjectRef {
+    let origin = network_policy::Origin::of(key);
+    ObjectRef::new(origin.kind, &origin.key)
 }
 
 fn mode_source(workload: &Workload) -> Option<ObjectRef> {

@@ -4,12 +4,21 @@
 use std::sync::Arc;
 
 use network_policy::{
-    IpBlock, NamedPort, Peer, Pod, PodGroup, Policy, Ports, Protocol, Requirement, Rule, Selector,
+    Direction, IpBlock, NamedPort, NodeGroup, Peer, Pod, PodGroup, Policy, Ports, Protocol,
+    Requirement, Rule, Selector,
 };
 use proto::network_policy as wire;
 
 pub(crate) fn policy(namespace: &str, wire: wire::Policy) -> Policy {
+    let directions = [
+        (Direction::Egress, &wire.egress),
+        (Direction::Ingress, &wire.ingress),
+    ];
+    let closed = directions
+        .into_iter()
+        .filter(|(_, rules)| rules.as_ref().is_some_and(|rules| rules.closed));
     Policy {
+        closed: closed.map(|(direction, _)| direction).collect(),
         namespace: namespace.into(),
         name: wire.name.into(),
         selector: selector(wire.selector),
@@ -50,14 +59,18 @@ fn peer(wire: wire::Peer) -> Option<Peer> {
             namespaces: selector(group.namespaces),
             pods: selector(group.pods),
         }),
-        wire::peer::Kind::Block(block) => Peer::Block(IpBlock {
-            cidr: block.cidr.parse().ok()?,
-            except: block
-                .except
-                .iter()
-                .map(|cidr| cidr.parse().ok())
-                .collect::<Option<_>>()?,
-        }),
+        wire::peer::Kind::Block(wire) => Peer::Block(block(&wire)?),
+        wire::peer::Kind::Outside(wire) => Peer::Outside(block(&wire)?),
+        // A proxy treats all groups alike.
+        wire::peer::Kind::Nodes(_) => Peer::Nodes(NodeGroup::Others),
+    })
+}
+
+fn block(wire: &wire::IpBlock) -> Option<IpBlock> {
+    let except = wire.except.iter().map(|cidr| cidr.parse().ok());
+    Some(IpBlock {
+        cidr: wire.cidr.parse().ok()?,
+        except: except.collect::<Option<_>>()?,
     })
 }
 

@@ -21,7 +21,8 @@ const POD_SETTINGS: [&str; 5] = [
     wellknown::REQUIRE_WAYPOINT,
     "culvert.io/udp",
 ];
-const LABELS: [&str; 12] = [
+const LABELS: [&str; 13] = [
+    wellknown::EGRESS,
     "culvert.io/hold-syn",
     wellknown::DATAPLANE_MODE,
     wellknown::USE_WAYPOINT,

@@ -17,7 +17,7 @@ use capture::contract::INBOUND_HBONE_PORT;
 use ipam_core::PerFamily;
 use ipnet::IpNet;
 use network_policy::{
-    Denial, Direction, Endpoint, IpBlock, Peer, Pod, PodGroup, Policy, Ports, Protocol,
+    Denial, Direction, Endpoint, IpBlock, NodeGroup, Peer, Pod, PodGroup, Policy, Ports, Protocol,
 };
 use nftables::fib::HostAddresses;
 use nftables::generated::{GeneratedTable, digest};
@@ -43,7 +43,11 @@ pub(super) struct Cluster {
     /// By namespace.
     pub policies: BTreeMap<String, Vec<Arc<Policy>>>,
     pub pods: BTreeMap<IpAddr, Member>,
+    /// Empty unless Cilium's policies are enforced.
+    pub nodes: NodeAddresses,
 }
+
+pub(super) type NodeAddresses = BTreeMap<NodeGroup, BTreeSet<IpAddr>>;
 
 pub(super) struct Member {
     pub pod: Arc<Pod>,
@@ -60,12 +64,18 @@ pub(super) struct LocalPod {
 }
 
 impl Cluster {
+    /// A policy that closes the direction stands alone, because the others then allow nothing.
     fn isolating(&self, pod: &Pod, direction: Direction) -> Vec<&Policy> {
         let policies = self.policies.get(&*pod.namespace).into_iter().flatten();
-        policies
+        let isolating = policies
             .map(Arc::as_ref)
-            .filter(|policy| policy.rules_for(pod, direction).is_some())
-            .collect()
+            .filter(|policy| policy.rules_for(pod, direction).is_some());
+        let mut closing = isolating
+            .clone()
+            .filter(|it| it.closed.contains(&direction));
+        closing
+            .next()
+            .map_or_else(|| isolating.collect(), |it| vec![it])
     }
 
     pub(super) fn isolates_a_local_pod(&self) -> bool {
@@ -168,8 +178,10 @@ struct Grant<'c> {
     any: bool,
     groups: BTreeSet<&'c PodGroup>,
     blocks: BTreeSet<&'c IpBlock>,
-    /// The destinations at which a named port has this number.
-    named: BTreeSet<IpAddr>,
+    /// The blocks that leave out pods and nodes.
+    outside: BTreeSet<&'c IpBlock>,
+    /// Nodes, and the destinations at which a named port has this number.
+    addresses: BTreeSet<IpAddr>,
 }
 
 struct Planner<'c> {
@@ -311,8 +323,8 @@ impl<'c> Planner<'c> {
             rules.flat_map(|rule| rule.ports.iter().map(move |ports| (rule, ports)))
         {
             let entries = rule.peers.iter().map(|peer| match peer {
-                Peer::Block(block) => 1 + block.except.len(),
-                Peer::Any | Peer::Pods(_) => 1,
+                Peer::Block(block) | Peer::Outside(block) => 1 + block.except.len(),
+                Peer::Any | Peer::Pods(_) | Peer::Nodes(_) => 1,
             });
             if !self.charge(&pod.namespace, entries.sum::<usize>() * ENTRY_COST) {
                 break;
@@ -336,7 +348,7 @@ impl<'c> Planner<'c> {
                         grants
                             .entry(Some((*protocol, port, port)))
                             .or_default()
-                            .named
+                            .addresses
                             .insert(ip);
                     }
                     continue;
@@ -348,6 +360,12 @@ impl<'c> Planner<'c> {
                     Peer::Any => grant.any = true,
                     Peer::Pods(group) => _ = grant.groups.insert(group),
                     Peer::Block(block) => _ = grant.blocks.insert(block),
+                    Peer::Outside(block) => _ = grant.outside.insert(block),
+                    Peer::Nodes(group) => {
+                        let nodes = self.cluster.nodes.get(group);
+                        self.charge(&pod.namespace, nodes.map_or(0, BTreeSet::len));
+                        grant.addresses.extend(nodes.into_iter().flatten());
+                    }
                 }
             }
         }
@@ -359,6 +377,7 @@ impl<'c> Planner<'c> {
         let found = self.cluster.pods.iter().filter_map(|(ip, member)| {
             let port = member.pod.port_named(protocol, name)?;
             let endpoint = Endpoint {
+                is_in_mesh: false,
                 ip: *ip,
                 pod: Some(Arc::clone(&member.pod)),
             };
@@ -396,15 +415,37 @@ impl<'c> Planner<'c> {
                 members
             });
         }
-        if !grant.named.is_empty() {
-            sets.extend(self.sets(name, |_| grant.named));
+        if !grant.addresses.is_empty() {
+            sets.extend(self.sets(name, |_| grant.addresses));
         }
         let mut rules = Vec::from_iter(
             sets.into_iter()
                 .map(|set| Rule::new([peer_in(set, direction)], Action::Accept)),
         );
 
-        for IpBlock { cidr, except } in grant.blocks {
+        rules.extend(self.block_rules(&grant.blocks, direction));
+        if !grant.outside.is_empty() {
+            let inside = self.sets("cluster", |planner| {
+                let Cluster { pods, nodes, .. } = planner.cluster;
+                let nodes = nodes
+                    .iter()
+                    .filter(|(group, _)| **group != NodeGroup::ApiServers);
+                let nodes = nodes.flat_map(|(_, addresses)| addresses);
+                pods.keys().chain(nodes).copied().collect()
+            });
+            let skipped = inside
+                .into_iter()
+                .map(|set| Rule::new([peer_in(set, direction)], Action::Return));
+            let outside = skipped.chain(self.block_rules(&grant.outside, direction));
+            let chain = self.plan.table.add_chain(outside.collect());
+            rules.push(Rule::new([], Action::JumpToGenerated(chain)));
+        }
+        rules
+    }
+
+    fn block_rules(&mut self, blocks: &BTreeSet<&IpBlock>, direction: Direction) -> Vec<Rule> {
+        let mut rules = Vec::new();
+        for IpBlock { cidr, except } in blocks {
             let mut action = Action::Accept;
             if !except.is_empty() {
                 let skipped = except

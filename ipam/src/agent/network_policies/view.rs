@@ -6,11 +6,14 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use cluster::kinds;
+use cluster::kinds::network_policies::cilium::SERVICE_ACCOUNT_LABEL;
+use futures_util::future::OptionFuture;
 use ipam_core::node::Allocation;
 use ipam_core::resource::{Metadata, Namespace};
 use network_policy::{Labels, NAMESPACE_NAME_LABEL, NamedPort, Pod, Policy, Protocol};
 use serde::Deserialize;
 
+use super::cilium::CiliumView;
 use super::plan::{Cluster, LocalPod, Member};
 use crate::agent::pool_lookup::MIRROR_ANNOTATION;
 use crate::agent::service::key_of;
@@ -20,6 +23,7 @@ use crate::datapath::veth;
 pub(super) struct ClusterView {
     api: Api,
     policies: Store<ParsedPolicy>,
+    cilium: Option<CiliumView>,
     namespaces: Store<Namespace>,
     /// Those of this node, until one of them is isolated.
     pods: Store<WatchedPod>,
@@ -30,8 +34,9 @@ pub(super) struct ClusterView {
 }
 
 impl ClusterView {
-    pub(super) fn watch(api: &Api, node: &str) -> Self {
+    pub(super) fn watch(api: &Api, node: &str, cilium: Option<CiliumView>) -> Self {
         Self {
+            cilium,
             api: api.clone(),
             policies: api.watch(WatchSpec::all(&NETWORK_POLICIES)),
             namespaces: api.watch(WatchSpec::metadata(&NAMESPACES)),
@@ -54,7 +59,10 @@ impl ClusterView {
     }
 
     pub(super) fn is_listed(&self) -> bool {
-        self.policies.is_listed() && self.namespaces.is_listed() && self.pods.is_listed()
+        self.policies.is_listed()
+            && self.namespaces.is_listed()
+            && self.pods.is_listed()
+            && self.cilium.as_ref().is_none_or(CiliumView::is_listed)
     }
 
     /// Waits for a change that may alter a rule. Cancel-safe.
@@ -64,6 +72,7 @@ impl ClusterView {
             has_changed = !self.is_listed();
             let keys = tokio::select! {
                 _ = self.policies.changed() => return,
+                Some(()) = OptionFuture::from(self.cilium.as_mut().map(CiliumView::changed)) => return,
                 keys = self.pods.changed() => keys,
                 names = self.namespaces.changed() => {
                     names.iter().for_each(|name| self.copy_labels(name));
@@ -111,6 +120,12 @@ impl ClusterView {
             .flat_map(|parsed| &parsed.problems)
     }
 
+    /// The problems of Cilium's policies.
+    pub(super) fn untranslated(&self) -> Vec<String> {
+        let problems = self.cilium.iter().flat_map(|cilium| &cilium.problems);
+        problems.cloned().collect()
+    }
+
     pub(super) fn snapshot(&self, allocations: &[Allocation]) -> Cluster {
         let mut cluster = Cluster::default();
         for (key, parsed) in self.policies.objects() {
@@ -119,6 +134,10 @@ impl ClusterView {
                 .entry(key.namespace.clone())
                 .or_default()
                 .push(Arc::clone(&parsed.policy));
+        }
+
+        if let Some(cilium) = &self.cilium {
+            cilium.add_to(&mut cluster);
         }
 
         // An old pod's status may still have the address that a newer pod has been given.
@@ -215,6 +234,7 @@ struct PodObject {
 #[serde(default, rename_all = "camelCase")]
 struct PodSpec {
     host_network: bool,
+    service_account_name: String,
     containers: Vec<Container>,
     init_containers: Vec<Container>,
 }
@@ -237,11 +257,16 @@ struct ContainerPort {
 impl From<PodObject> for WatchedPod {
     fn from(
         PodObject {
-            metadata,
+            mut metadata,
             spec,
             mut status,
         }: PodObject,
     ) -> Self {
+        let account = spec.service_account_name;
+        metadata
+            .labels
+            .insert(SERVICE_ACCOUNT_LABEL.to_owned(), account);
+
         let sidecars = spec
             .init_containers
             .into_iter()

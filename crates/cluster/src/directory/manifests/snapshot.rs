@@ -33,7 +33,7 @@ fn file_of(kind: Kind) -> Option<usize> {
         Kind::ListenerSet | Kind::IstioGateway => Some(1),
         _ if kind.is_linkerd() => Some(2),
         Kind::NetworkPolicy | Kind::UDPRoute => Some(3),
-        Kind::EnvoyFilter => Some(4),
+        Kind::EnvoyFilter | Kind::CiliumNetworkPolicy => Some(4),
         // The other advisory kinds enforce nothing.
         _ => Kind::ALL.contains(&kind).then_some(0),
     }

@@ -8,10 +8,10 @@ use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use kinds::network_policies::cilium::SERVICE_ACCOUNT_LABEL;
 use kinds::{Kind, ObjectKey};
 use network_policy::{
-    Denial, Direction, Flow, NamedPort, Policy, Ports, Protocol, Selector, TUNNEL_POLICY_LABEL,
-    Verdict,
+    Denial, Direction, Flow, Policy, Ports, Protocol, Selector, TUNNEL_POLICY_LABEL, Verdict,
 };
 use prost::Message as _;
 
@@ -156,6 +156,10 @@ impl Component for NetworkPolicies {
     }
 }
 
+fn key(policy: &Policy) -> ObjectKey {
+    ObjectKey::namespaced(Kind::NetworkPolicy, &*policy.namespace, &*policy.name)
+}
+
 fn is_enforced(state: &State) -> bool {
     state.settings.startup.installation.enforces_network_policy
 }
@@ -194,21 +198,11 @@ fn endpoint_at(state: &State, ip: IpAddr) -> network_policy::Endpoint {
         .get(ip)
         .iter()
         .find_map(|name| Some((name, pods.get(name)?)));
-    let pod = owner.map(|(name, pod)| {
-        let ports = pod.ports.iter().map(|(name, number)| NamedPort {
-            name: name.clone(),
-            protocol: Protocol::Tcp,
-            number: *number,
-        });
-        Arc::new(network_policy::Pod {
-            namespace: Arc::clone(&name.namespace),
-            namespace_labels: Arc::new(state.workloads.namespaces.labels(&name.namespace)),
-            labels: Labels::clone(&pod.labels),
-            ports: ports.collect(),
-            is_unknown: false,
-        })
-    });
-    network_policy::Endpoint { ip, pod }
+    let pod = owner.map(|(name, pod)| Arc::new(peers::attributes(state, name, pod)));
+    network_policy::Endpoint {
+        pod,
+        ..network_policy::Endpoint::unknown(ip)
+    }
 }
 
 /// The resource of an enforced policy.
@@ -229,31 +223,55 @@ impl Derivation for PolicyResource {
             only_opens_tunnel,
         } = state.workloads.network_policies.objects.get(&self.0)?;
         let mut derived = Derived::default();
-        if *only_opens_tunnel {
-            return Some(derived);
+        if !only_opens_tunnel {
+            let key = self.0.key(Kind::NetworkPolicy);
+            add_resources(
+                state,
+                key,
+                *created,
+                std::slice::from_ref(policy),
+                &mut derived,
+            );
         }
+        Some(derived)
+    }
+}
 
-        let mut message = output::authorization(policy);
-        let place = "as written: it isolates all pods of its namespace, and allows nothing";
-        let item =
-            Item::new(self.0.key(Kind::NetworkPolicy), *created, place.to_owned()).for_policies();
-        if !derived
-            .charges
-            .admit(state, item, message.encoded_len() * DECODED_FACTOR)
-        {
-            message = output::authorization(&Policy {
-                namespace: policy.namespace.clone(),
-                name: policy.name.clone(),
-                selector: Selector::default(),
-                ingress: policy.ingress.as_ref().map(|_| Vec::new()),
-                egress: policy.egress.as_ref().map(|_| Vec::new()),
-            });
-        }
+/// Adds the policies of one object, which are charged together.
+fn add_resources(
+    state: &State,
+    object: ObjectKey,
+    created: i64,
+    policies: &[Policy],
+    derived: &mut Derived,
+) {
+    let mut messages = Vec::from_iter(policies.iter().map(output::authorization));
+    let bytes: usize = messages.iter().map(prost::Message::encoded_len).sum();
+    let place = "as written: it isolates all pods of its namespace, and allows nothing";
+    let item = Item::new(object, created, place.to_owned()).for_policies();
+
+    if !derived.charges.admit(state, item, bytes * DECODED_FACTOR) {
+        let emptied = |direction| {
+            let mut all = policies.iter();
+            all.any(|it| it.rules(direction).is_some()).then(Vec::new)
+        };
+        let is_closed = |direction: &_| policies.iter().any(|it| it.closed.contains(direction));
+        let replacement = policies.first().map(|first| Policy {
+            namespace: first.namespace.clone(),
+            name: first.name.clone(),
+            selector: Selector::default(),
+            ingress: emptied(Direction::Ingress),
+            egress: emptied(Direction::Egress),
+            closed: Direction::BOTH.into_iter().filter(is_closed).collect(),
+        });
+        messages = replacement.iter().map(output::authorization).collect();
+    }
+
+    for message in messages {
         let name = NamespacedName::new(&*message.namespace, &*message.name);
         derived
             .resources
             .push(Resource::authorization(&name, &message));
-        Some(derived)
     }
 }
 
@@ -264,10 +282,14 @@ impl PolicyAttributes {
     pub(super) fn of(state: &State, name: &NamespacedName, pod: &Pod) -> Self {
         let is_needed = is_enforced(state) && pod.network == PodNetwork::Own;
         Self(is_needed.then(|| {
-            Box::new(output::pod(
-                pod,
-                state.workloads.namespaces.labels(&name.namespace),
-            ))
+            let mut message = output::pod(pod, state.workloads.namespaces.labels(&name.namespace));
+            if state.settings.startup.installation.enforces_cilium_policy {
+                let account = pod.service_account.to_string();
+                message
+                    .labels
+                    .insert(SERVICE_ACCOUNT_LABEL.to_owned(), account);
+            }
+            Box::new(message)
         }))
     }
 

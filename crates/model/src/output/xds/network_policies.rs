@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Translates NetworkPolicies, and what they can match of a pod, into messages for proxies.
 
-use network_policy::{Peer, Policy, Ports, Protocol, Rule, Selector};
+use network_policy::{Direction, IpBlock, Peer, Policy, Ports, Protocol, Rule, Selector};
 use proto::network_policy as wire;
 use proto::security::{Action, Authorization, Scope};
 
@@ -13,8 +13,8 @@ pub(crate) fn authorization(policy: &Policy) -> Authorization {
     let carried = wire::Policy {
         name: policy.name.to_string(),
         selector: selector(&policy.selector),
-        ingress: policy.ingress.as_deref().map(rules),
-        egress: policy.egress.as_deref().map(rules),
+        ingress: rules(policy, Direction::Ingress),
+        egress: rules(policy, Direction::Egress),
     };
     Authorization {
         name: format!("networkpolicy:{}", policy.name),
@@ -51,14 +51,15 @@ pub(crate) fn pod(pod: &Pod, namespace_labels: Labels) -> wire::Pod {
     }
 }
 
-fn rules(rules: &[Rule]) -> wire::Rules {
+fn rules(policy: &Policy, direction: Direction) -> Option<wire::Rules> {
     let rule = |rule: &Rule| wire::Rule {
         peers: rule.peers.iter().map(peer).collect(),
         ports: rule.ports.iter().map(ports).collect(),
     };
-    wire::Rules {
-        rules: rules.iter().map(rule).collect(),
-    }
+    Some(wire::Rules {
+        rules: policy.rules(direction)?.iter().map(rule).collect(),
+        closed: policy.closed.contains(&direction),
+    })
 }
 
 fn peer(peer: &Peer) -> wire::Peer {
@@ -68,12 +69,18 @@ fn peer(peer: &Peer) -> wire::Peer {
             namespaces: selector(&group.namespaces),
             pods: selector(&group.pods),
         }),
-        Peer::Block(block) => wire::peer::Kind::Block(wire::IpBlock {
-            cidr: block.cidr.to_string(),
-            except: block.except.iter().map(ToString::to_string).collect(),
-        }),
+        Peer::Block(cidrs) => wire::peer::Kind::Block(block(cidrs)),
+        Peer::Outside(cidrs) => wire::peer::Kind::Outside(block(cidrs)),
+        Peer::Nodes(_) => wire::peer::Kind::Nodes(true),
     };
     wire::Peer { kind: Some(kind) }
+}
+
+fn block(block: &IpBlock) -> wire::IpBlock {
+    wire::IpBlock {
+        cidr: block.cidr.to_string(),
+        except: block.except.iter().map(ToString::to_string).collect(),
+    }
 }
 
 fn ports(ports: &Ports) -> wire::Ports {

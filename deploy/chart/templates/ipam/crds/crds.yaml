@@ -406,7 +406,7 @@ spec:
                     lastTransitionTime: {type: string, format: date-time}
                     observedGeneration: {type: integer, format: int64, minimum: 0}
 {{- end }}
-{{- if and $settings.ipam.cidrGroups (include "culvert.ipam.ownsCrd" (list $ "ciliumcidrgroups.cilium.io")) }}
+{{- if and (or $settings.ipam.cidrGroups $settings.ipam.ciliumPolicies) (include "culvert.ipam.ownsCrd" (list $ "ciliumcidrgroups.cilium.io")) }}
 ---
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition

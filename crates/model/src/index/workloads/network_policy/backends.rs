@@ -80,6 +80,7 @@ fn endpoint_of(state: &State, waypoint: &NamespacedName) -> Option<Endpoint> {
         .pop()?;
 
     Some(Endpoint {
+        is_in_mesh: false,
         ip: *pod.addresses.first()?,
         pod: Some(Arc::new(network_policy::Pod {
             namespace: Arc::from(&*waypoint.namespace),
