@@ -11,7 +11,7 @@ use std::str::FromStr;
 
 use clap::{Args, ValueEnum};
 use cluster::{Document, Documents};
-use model::analysis::{self, Deployed};
+use model::analysis::{self, Deployed, ManifestFinding};
 use model::finding::{Code, Severity};
 use model::installation::Installation;
 use serde::Serialize;
@@ -177,19 +177,19 @@ fn installation(objects: &[Document], arguments: &Arguments) -> Installation {
 }
 
 fn findings_of(objects: &[Document], installation: Installation) -> Vec<Finding> {
-    let found = Deployed::new(objects, installation)
-        .findings(Severity::Info)
-        .into_iter();
-    found
-        .map(|found| {
-            Finding::new(
-                found.code.into(),
-                found.manifest,
-                &found.field,
-                &found.reason,
-            )
-        })
-        .collect()
+    let deployed = Deployed::new(objects, installation);
+    let changes = deployed.enforcement_changes();
+    let found = deployed.findings(Severity::Info).into_iter().chain(changes);
+    found.map(|found| from_manifest(&found)).collect()
+}
+
+fn from_manifest(found: &ManifestFinding<'_>) -> Finding {
+    Finding::new(
+        found.code.into(),
+        found.manifest,
+        &found.field,
+        &found.reason,
+    )
 }
 
 fn render(

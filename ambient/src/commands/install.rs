@@ -11,6 +11,7 @@ mod discovery;
 mod disruption;
 mod gateways;
 mod guards;
+mod network_policies;
 mod node_cleanup;
 mod objects;
 mod plan;

@@ -116,8 +116,21 @@ impl<'d> Deployed<'d> {
     }
 
     pub fn findings(self, lowest: finding::Severity) -> Vec<ManifestFinding<'d>> {
+        let located = self.locate(self.index.findings_from(lowest));
         let mut findings = self.early;
-        for (object, found) in self.index.findings_from(lowest) {
+        findings.retain(|finding| !finding.is_suppressed());
+        findings.extend(located);
+        findings
+    }
+
+    /// See [`Index::enforcement_changes`]. The control plane does not report these.
+    pub fn enforcement_changes(&self) -> Vec<ManifestFinding<'d>> {
+        self.locate(self.index.enforcement_changes())
+    }
+
+    fn locate(&self, by_object: BTreeMap<ObjectKey, Vec<Finding>>) -> Vec<ManifestFinding<'d>> {
+        let mut findings = Vec::new();
+        for (object, found) in by_object {
             if let Some((manifest, prefix)) = self.origins.get(&object) {
                 findings.extend(
                     found
@@ -214,7 +227,7 @@ fn empty_index(manifests: &[Document], installation: Installation) -> Index {
         trust_domain: config.settings.trust_domain.clone().unwrap_or_default(),
         root_namespace: installation.namespace.clone(),
         auto_allocate: Some(VipRanges::default()),
-        dry_run_at_ztunnels: false,
+        dry_run_at_ztunnels: true,
     });
     // Manifests do not say whether multi-cluster support is on, so its objects are checked as if it were.
     index.with_multi_cluster(true).with_startup(Startup {

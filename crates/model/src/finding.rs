@@ -142,6 +142,8 @@ codes! {
         "Correct the file that the message names, or pass the message on to your PKI team";
     TunnelBlocked: Error, "", "A NetworkPolicy blocks mesh traffic",
         "Let the mesh enforce NetworkPolicy, or allow what the message names";
+    EnforcementChanges: Warning, "", "A NetworkPolicy lets calls pass on the tunnel's port that the mesh would deny if it enforced it",
+        "Allow the original callers on the application's ports, or suppress this if those calls are unwanted";
     Unprotected: Warning, "IST0103", "Traffic lacks the encryption or the policy that was asked for",
         "Remove the cause that the message names";
     UnsupportedGuard: Error, "", "Traffic is refused, because Culvert cannot run the authentication or restriction that guards it",

@@ -8,13 +8,13 @@ use std::collections::{BTreeMap, BTreeSet};
 
 use admin_api::istiod::Problems;
 use admin_api::ztunnel::State;
-use cluster::Document;
+use cluster::{Document, Kind};
 use model::analysis::Deployed;
 use model::installation::Installation;
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 
-use super::{Arguments, Class, Finding, findings_of, installation};
+use super::{Arguments, Class, Finding, findings_of, from_manifest, installation};
 use crate::client::admin::{AdminRequest, Error};
 use crate::client::objects;
 use crate::client::proxies::workload_name;
@@ -51,7 +51,46 @@ pub(super) fn current(arguments: &Arguments) -> Result<Vec<Finding>, Error> {
     if let Some(namespace) = &arguments.namespace {
         arguments.cluster.check_namespace(namespace)?;
     }
-    reported(arguments)
+    let mut findings = reported(arguments)?;
+    match enforcement_changes(arguments) {
+        Ok(changes) => findings.extend(changes),
+        Err(error) => note(format_args!(
+            "what networkPolicy.enforce would change is not checked: {error}"
+        )),
+    }
+    Ok(findings)
+}
+
+/// The control plane does not compute these, because that takes each pair of a client and a server.
+fn enforcement_changes(arguments: &Arguments) -> Result<Vec<Finding>, Error> {
+    let mesh = mesh(arguments);
+    let namespace = arguments.namespace.as_deref();
+    let namespace = namespace.filter(|_| !arguments.all_namespaces);
+    if objects::of_kind(&mesh.cluster, Kind::NetworkPolicy, namespace)?.is_empty()
+        || enforces_network_policy(&mesh)
+    {
+        return Ok(Vec::new());
+    }
+
+    let objects::Objects {
+        documents,
+        mut errors,
+    } = objects::list(&mesh);
+    if let Some(error) = errors.pop() {
+        return Err(error);
+    }
+    let installation = Installation {
+        revision: mesh.revision().map(str::to_owned),
+        ..installation(&documents, arguments)
+    };
+    let mut changes = Deployed::new(&documents, installation).enforcement_changes();
+    changes.retain(|found| namespace.is_none_or(|name| name == found.manifest.namespace()));
+    Ok(changes.iter().map(from_manifest).collect())
+}
+
+fn enforces_network_policy(mesh: &Ztunnels) -> bool {
+    let state = mesh.query_any::<State>(CONFIG_DUMP);
+    state.is_some_and(|state| state.enforces_network_policy == Some(true))
 }
 
 fn reported(arguments: &Arguments) -> Result<Vec<Finding>, Error> {
@@ -128,9 +167,7 @@ pub(super) fn after_applying(
             .map(|name| name.trim().to_owned())
             .collect(),
         revision: mesh.revision().map(str::to_owned),
-        enforces_network_policy: mesh
-            .query_any::<State>(CONFIG_DUMP)
-            .is_some_and(|state| state.enforces_network_policy == Some(true)),
+        enforces_network_policy: enforces_network_policy(&mesh),
         ..installation(&applied, arguments)
     };
 

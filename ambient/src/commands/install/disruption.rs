@@ -15,7 +15,7 @@ use super::discovery::hidden_namespaces;
 use super::objects::Id;
 use super::plan::Plan;
 use super::record::{Part, Record};
-use super::users;
+use super::{network_policies, users};
 use crate::client::admin::Error;
 use crate::client::kubectl::Cluster;
 use crate::json::{parse_leniently, text};
@@ -186,6 +186,11 @@ pub(super) fn refuse(cluster: &Cluster, earlier: &Record, plan: &Plan) -> Result
         &earlier.values,
         &plan.record.values,
     )?);
+    harms.extend(network_policies::harms(
+        cluster,
+        &earlier.values,
+        &plan.record.values,
+    )?);
     if plan.record.has("DaemonSet", "ipam-agent")
         && !earlier.has("DaemonSet", "ipam-agent")
         && users::pods(cluster)?.iter().any(users::has_pod_address)
@@ -207,6 +212,10 @@ pub(super) fn refuse(cluster: &Cluster, earlier: &Record, plan: &Plan) -> Result
 
 fn changed_settings(old: &Values, new: &Values) -> Vec<String> {
     let mut harms = Vec::from_iter(SETTINGS.iter().filter_map(|setting| setting.harm(old, new)));
+    let denies_egress = |values: &Values| values.get("/egress/mode").is_some_and(|it| it == "deny");
+    if denies_egress(old) && !denies_egress(new) {
+        harms.push("egress.mode is no longer \"deny\": pods reach every outside host".to_owned());
+    }
     if let Some(Value::Object(settings)) = old.get("/meshConfig")
         && new.get("/meshConfig").is_none()
     {

@@ -41,7 +41,7 @@ pub(super) enum Part {
 impl Part {
     pub(super) fn of_template(path: &str) -> Self {
         match path {
-            "ipam/cidr-groups/rbac.yaml" => Self::Mesh,
+            "ipam/cidr-groups/rbac.yaml" | "ipam/cilium-policies/istiod.yaml" => Self::Mesh,
             "azure-secret.yaml" | "openshift.yaml" | "quota.yaml" => Self::Addresses,
             _ if path.starts_with("ipam/") => Self::Addresses,
             _ => Self::Mesh,

@@ -200,6 +200,11 @@ impl Index {
         super::workloads::network_policy::blocking(&self.state, source, destination)
     }
 
+    /// The NetworkPolicies whose meaning would change if the mesh enforced them. It compares all pairs of a client and a server.
+    pub fn enforcement_changes(&self) -> Findings {
+        super::workloads::network_policy::enforcement::changes(&self.state)
+    }
+
     /// The pod of this name, in any phase.
     pub fn pod(&self, namespace: &str, name: &str) -> Option<&Pod> {
         self.state

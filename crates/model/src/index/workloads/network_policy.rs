@@ -3,6 +3,10 @@
 //! that block HBONE, because mesh traffic reaches a pod on port 15008 regardless of its destination port.
 
 mod backends;
+pub(crate) mod cilium;
+mod control_plane;
+pub(crate) mod enforcement;
+mod peers;
 
 use std::collections::BTreeMap;
 use std::net::{IpAddr, SocketAddr};
@@ -70,6 +74,11 @@ impl Component for NetworkPolicies {
     }
 
     fn check(&self, state: &State, findings: &mut Findings) {
+        // These checks would miss what Cilium's policies allow.
+        if state.settings.startup.installation.enforces_cilium_policy {
+            return;
+        }
+        control_plane::check(state, findings);
         if is_enforced(state) {
             return backends::check(state, findings);
         }
