@@ -41,7 +41,8 @@ const SHARED_BYTES: [&str; 5] = [
 ];
 
 /// Rarely set fields, boxed to keep their messages small.
-const BOXED: [&str; 9] = [
+const BOXED: [&str; 10] = [
+    ".istio.workload.Workload.egress",
     ".istio.workload.Workload.exclusions",
     ".istio.workload.Workload.network_policy",
     ".istio.security.Authorization.network_policy",

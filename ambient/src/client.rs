@@ -4,6 +4,7 @@
 //! [`objects`] lists the objects that configure the mesh.
 
 pub(crate) mod admin;
+pub(crate) mod external_hosts;
 pub(crate) mod kubectl;
 pub(crate) mod objects;
 pub(crate) mod port;

@@ -252,6 +252,8 @@ export interface ExternalHost {
   port: number;
   connections: number;
   failed: number;
+  denied: number;
+  wouldDeny: number;
   idleSeconds: number;
 }
 

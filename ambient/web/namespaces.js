@@ -71,6 +71,8 @@ function hostTable(hosts) {
     { title: "Port", numeric: true, cell: (row) => String(row.port) },
     { title: "Connections so far", numeric: true, cell: (row) => String(row.connections) },
     { title: "Failed", numeric: true, cell: (row) => String(row.failed) },
+    { title: "Denied", numeric: true, cell: (row) => String(row.denied) },
+    { title: "Would be denied", numeric: true, cell: (row) => String(row.wouldDeny) },
     { title: "Last opened", numeric: true, value: (row) => -row.idleSeconds, cell: (row) => age(row.idleSeconds) },
   ], MAX_HOSTS);
   return html("div", {}, shown, hosts.length > MAX_HOSTS && html("p", { class: "more" }, `${MAX_HOSTS} of ${hosts.length} rows.`));

@@ -77,6 +77,12 @@ capture:
   # The namespaces whose pods may exempt ports and addresses from capture, and so from policy, with Istio's
   # traffic.sidecar.istio.io/exclude* annotations (docs/application-behaviour.md).
   trafficExclusionNamespaces: []
+egress:
+  # What ztunnel does with a TCP connection that leaves the cluster, unless a ServiceEntry lists its destination: allow, audit
+  # or deny. The label culvert.io/egress of a namespace can only be stricter (docs/guides/egress-and-dns.md).
+  mode: allow
+  # The namespaces whose ServiceEntries count for all pods, besides the root namespace.
+  serviceEntryNamespaces: []
 udp:
   # Whether namespaces and pods with the label culvert.io/udp=enabled have their UDP tunnelled (docs/guides/udp.md).
   enabled: false

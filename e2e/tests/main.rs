@@ -11,6 +11,7 @@ mod cluster_options;
 mod compatibility;
 mod disk;
 mod dns;
+mod egress;
 mod enrolment;
 mod faults;
 mod identity;

@@ -16,7 +16,7 @@ use cluster::lease::LeaseTimes;
 use identity::tls::KeyExchange;
 use model::consent::{ALL_NAMESPACES, Consent, IstioGatewayScope};
 use model::deployment::{ExternalSigner, PodSettings};
-use model::installation::Installation;
+use model::installation::{EgressSettings, Installation, egress_mode};
 use model::{Mesh, VipRanges};
 use ops::env_vars::{ConfigError, Reader, split_list};
 use ops::logging::LogConfig;
@@ -215,7 +215,11 @@ impl Config {
             enforces_network_policy: reader.parse::<bool>("ENFORCE_NETWORK_POLICY")
                 || enforces_cilium_policy,
             exclusion_namespaces: reader.list("TRAFFIC_EXCLUSION_NAMESPACES"),
-            cidr_groups: reader.parse("CIDR_GROUPS_ENABLED"),
+            egress: EgressSettings {
+                mode: egress_mode(&reader.choice("EGRESS_MODE")).unwrap_or_default(),
+                entry_namespaces: reader.list("EGRESS_SERVICE_ENTRY_NAMESPACES"),
+            },
+            cidr_groups: reader.parse::<bool>("CIDR_GROUPS_ENABLED") || enforces_cilium_policy,
             ingress_namespace: Some(reader.parse::<String>("K8S_INGRESS_NS"))
                 .filter(|namespace| !namespace.is_empty())
                 .unwrap_or_else(|| mesh.root_namespace.clone()),

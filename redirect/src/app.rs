@@ -85,6 +85,7 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
             dns: config.dns,
             syns: config.syns,
             exclusion_namespaces: config.exclusion_namespaces,
+            denies_egress: config.denies_egress,
             probe_sources: host.options.probe_sources,
             probe_key: host.options.probe_key.clone(),
             release_deadline: config.release_deadline,

@@ -37,6 +37,7 @@ pub struct Config {
     pub(crate) dns: Dns,
     pub(crate) syns: Syns,
     pub(crate) exclusion_namespaces: Vec<String>,
+    pub(crate) denies_egress: bool,
     /// `probe_key` is unset here. It is filled in once the self-test shows that the kernel can tag probes.
     pub(crate) host: HostOptions,
     pub(crate) probes: ProbeMode,
@@ -98,6 +99,7 @@ impl Config {
             dns: reader.select_by_bool("AMBIENT_DNS_CAPTURE", Dns::Captured, Dns::Untouched),
             syns: reader.select_by_bool("HOLD_SYN", Syns::Held, Syns::Passed),
             exclusion_namespaces: reader.list("TRAFFIC_EXCLUSION_NAMESPACES"),
+            denies_egress: &*reader.choice("EGRESS_MODE") == "deny",
             host: HostOptions {
                 families: reader.select_by_bool("AMBIENT_IPV6", Families::Dual, Families::V4),
                 kubelet_uid: reader.number("KUBELET_UID"),

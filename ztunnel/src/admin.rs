@@ -77,6 +77,7 @@ pub(crate) fn routes(state: AdminState, logs: Logs, shutdown: Shutdown) -> Route
         }
     };
     let dry_run_proxies = Arc::clone(&state.proxies);
+    let observed = Arc::clone(&state.proxies);
     let taps = Arc::clone(&state.recorder.taps);
     let explain_state = state.clone();
     let arrival_state = state.clone();
@@ -95,7 +96,10 @@ pub(crate) fn routes(state: AdminState, logs: Logs, shutdown: Shutdown) -> Route
             dry_run::page(&dry_run_proxies, &request)
         })
         .get("/debug/external", move |_| {
-            ops::admin::json(&recorder.external_hosts.list())
+            // The metrics name the host of a ServiceEntry.
+            let mut hosts = recorder.external_hosts.list();
+            hosts.retain(|host| host.listed_by.is_none() || host.denied + host.would_deny > 0);
+            ops::admin::json(&hosts)
         })
         .any_async("/debug/cluster_paths", move |_| {
             let AdminState {

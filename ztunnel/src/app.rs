@@ -76,6 +76,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     let metrics = bootstrap::install_metrics("ztunnel", &config.node.istio_version)?;
     describe_metrics(&metrics);
     transfer::describe_metrics(&metrics);
+    crate::proxy::egress::describe_metrics(&metrics);
     proxy_core::udp::describe_metrics(&metrics);
     proxy_core::network_policies::describe_metrics(&metrics);
     let readiness = Readiness::default();
@@ -253,7 +254,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     task::spawn("policy enforcement", {
         let proxies = Arc::clone(&proxies);
         async move {
-            tokio::join!(proxies.watch_policies(), proxies.watch_waypoints());
+            tokio::join!(proxies.watch_policies(), proxies.watch_outbound());
         }
     });
     task::spawn("metric expiry", expire_series(metrics, recorder));

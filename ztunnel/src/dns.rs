@@ -9,6 +9,7 @@ pub(crate) mod hostnames;
 pub mod message;
 pub mod names;
 pub mod resolv_conf;
+pub(crate) mod resolved;
 pub(crate) mod upstreams;
 
 use std::net::{IpAddr, SocketAddr};
@@ -20,6 +21,7 @@ use tokio::sync::Semaphore;
 
 use self::message::{Family, Query};
 use self::names::{Client, Decision, Domains};
+use self::resolved::ResolvedNames;
 use self::upstreams::{SocketContext, Upstreams};
 use crate::config;
 use crate::mesh_state::MeshState;
@@ -84,6 +86,7 @@ impl Resolver {
         &self,
         mesh: &MeshState,
         sockets: SocketContext<'_>,
+        resolved: &ResolvedNames,
         workload: &Workload,
         host: &str,
         family: Family,
@@ -114,8 +117,27 @@ impl Resolver {
             host: host.to_owned(),
             error,
         })?;
+        self.record_name(resolved, &query, &response);
         let addresses = message::addresses_in(&response, family);
         addresses.first().copied().ok_or_else(no_address)
+    }
+
+    /// Records the name for which one of the node's servers has returned addresses. A name in the cluster's domain, as that
+    /// of an ExternalName Service, stands for its first alias outside it.
+    pub(crate) fn record_name(&self, resolved: &ResolvedNames, query: &Query, response: &[u8]) {
+        let Some((family, host)) = query.family().zip(query.host()) else {
+            return;
+        };
+        let is_outside = |name: &String| {
+            let prefix = name.strip_suffix(&*self.domains.cluster);
+            !prefix.is_some_and(|prefix| prefix.ends_with('.'))
+        };
+        let name = Some(host)
+            .filter(is_outside)
+            .or_else(|| message::aliases_in(response).find(is_outside));
+        if let Some(name) = name {
+            resolved.record(&name, &message::addresses_in(response, family));
+        }
     }
 
     /// Decides whether a query of a workload is answered from the mesh or forwarded.

@@ -26,6 +26,8 @@ pub(crate) enum Failure {
     Denied(Box<mesh::DenyReason>, Arc<str>, Box<Cause>),
     #[error("{0}")]
     NetworkPolicy(Arc<network_policy::Denial>),
+    #[error("{0}")]
+    Egress(Box<mesh::egress::Violation>),
     /// Allowed when it opened, denied after a policy change.
     #[error("connection closed because policy changed: {0}")]
     PolicyChanged(Arc<str>),
@@ -196,6 +198,7 @@ impl Failure {
         let code = match self {
             Self::Denied(_, _, cause) => return Cause::clone(cause),
             Self::NetworkPolicy(denial) => return mesh::network_policy_cause(denial),
+            Self::Egress(_) => Code::EgressDenied,
             Self::PolicyChanged(_) => Code::PolicyChanged,
             Self::NoRoute(error) => error.code(),
             Self::InboundRejected(error) => error.code(),
@@ -225,6 +228,7 @@ impl Failure {
         match self {
             Self::Denied(..)
             | Self::NetworkPolicy(_)
+            | Self::Egress(_)
             | Self::PolicyChanged(_)
             | Self::InboundRejected(InboundRouteError::ClosedPort(_)) => ResponseFlag::Deny,
             Self::Loop(_)

@@ -60,9 +60,13 @@ impl MeshState {
         self.store.write().retain_workloads(keep);
     }
 
+    pub(crate) fn is_reduced(&self) -> bool {
+        self.reduced.load(Ordering::Relaxed)
+    }
+
     /// Applies a batch from xDS. After [`Self::reduce_to`], skips its services and unknown workloads.
     pub(crate) fn apply_addresses(&self, mut batch: AddressBatch) -> Changes {
-        if self.reduced.load(Ordering::Relaxed) {
+        if self.is_reduced() {
             let store = self.store.read();
             let known = |workload: &Workload| store.workload(&workload.uid).is_some();
             batch.workloads.retain(known);

@@ -15,6 +15,7 @@ pub(crate) mod connections;
 pub(crate) mod context;
 pub(crate) mod dns;
 pub(crate) mod dry_run;
+pub(crate) mod egress;
 pub(crate) mod held_syns;
 pub(crate) mod inbound;
 mod linkerd;

@@ -11,7 +11,7 @@
 mod access_log;
 pub(crate) mod access_log_config;
 mod error_text;
-mod external_hosts;
+pub(crate) mod external_hosts;
 mod failure_entry;
 mod labels;
 pub(crate) mod otlp;
@@ -203,7 +203,6 @@ impl Recorder {
         worker: WorkerId,
         info: ConnectionInfo,
     ) -> ConnectionRecord {
-        self.external_hosts.opened(&info.labels, info.destination);
         let record = self.begin(worker, info);
         tap::publish(&self.taps, || (record.log_fields(), Change::Opened));
         record
@@ -403,9 +402,6 @@ impl ConnectionRecord {
             && flag != ResponseFlag::None
         {
             recorder.record_failure(&self.log_fields(), failure);
-            recorder
-                .external_hosts
-                .failed(self.log_fields().labels, self.flow.destination);
         }
         tap::publish(&recorder.taps, || {
             let ended = Change::Ended {

@@ -5,6 +5,7 @@
 
 mod command;
 mod control_plane;
+mod egress;
 mod gateway_certificates;
 mod held_syns;
 mod install;

@@ -1,11 +1,16 @@
 // SPDX-License-Identifier: Apache-2.0
 //! `ambient edges`: who calls whom, with both identities and the transport security.
 
+use admin_api::ztunnel::ExternalHost;
+use serde_json::json;
+
 use super::stat::columns::{self, or_dash};
 pub(crate) use super::stat::measure::MeasureArgs as Arguments;
+use crate::client::external_hosts;
+use crate::json::extended;
 use crate::output::{CommandResult, Format, Output, note, report_errors};
 use crate::table;
-use crate::traffic::{Edge, Security};
+use crate::traffic::{Edge, Name, Security};
 
 pub(crate) fn run(arguments: &Arguments) -> CommandResult {
     let measurement = arguments.measure()?;
@@ -15,16 +20,51 @@ pub(crate) fn run(arguments: &Arguments) -> CommandResult {
         arguments.check_names(&arguments.filter(), None)?;
     }
 
+    let mut hosts = external_hosts::list(&measurement.proxies);
+    let filter = arguments.filter();
+    hosts.retain(|host| filter.has_external_calls_of(&Name::new(&host.namespace, &host.workload)));
+
     let output = arguments.output.output();
     if output != Output::Table {
         let json = measurement.json("edges", edges.iter().map(Edge::json).collect());
+        let json = extended(json, json!({"externalHosts": hosts}));
         return Ok((output.data(&json), code));
     }
     if edges.is_empty() {
         note("no edges found");
     }
     columns::explain_missing_requests(edges.iter().map(|edge| &edge.stats));
-    Ok((render(arguments.output, &edges), code))
+    let mut text = render(arguments.output, &edges);
+    if !hosts.is_empty() {
+        text = format!("{text}\n{}", render_hosts(&hosts));
+    }
+    Ok((text, code))
+}
+
+/// The counts are totals, and not those of the window.
+fn render_hosts(hosts: &[ExternalHost]) -> String {
+    let headings = [
+        "SRC",
+        "SRC_NS",
+        "EXTERNAL_HOST",
+        "PORT",
+        "OPENED",
+        "FAILED",
+        "DENIED",
+        "WOULD_DENY",
+    ];
+    let cells = |host: &ExternalHost| {
+        let mut cells = vec![
+            host.workload.clone(),
+            host.namespace.clone(),
+            host.host.clone(),
+            host.port.to_string(),
+        ];
+        let counts = [host.connections, host.failed, host.denied, host.would_deny];
+        cells.extend(counts.iter().map(u64::to_string));
+        cells
+    };
+    table::render(&headings, &Vec::from_iter(hosts.iter().map(cells)))
 }
 
 fn render(format: Format, edges: &[Edge]) -> String {

@@ -99,6 +99,13 @@ impl Filter {
         self.namespace.as_ref().is_none_or(|name| name == namespace)
     }
 
+    /// Whether it includes the calls of this workload to hosts outside the cluster.
+    pub(crate) fn has_external_calls_of(&self, client: &Name) -> bool {
+        self.to.is_none()
+            && self.has_namespace(&client.namespace)
+            && self.from.as_ref().is_none_or(|from| from.matches(client))
+    }
+
     /// Applies `from` and `to`.
     pub(super) fn has_ends(&self, path: &Path) -> bool {
         let is_destination = |to: &Selector| match to.kind {

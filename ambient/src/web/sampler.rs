@@ -14,9 +14,7 @@ use super::error::{ApiError, unread};
 use super::graph::{Figures, Graph};
 use super::history::{self, History, Point};
 use super::mesh::{Mesh, MeshSource};
-use crate::client::admin::AdminRequest;
-use crate::client::concurrently;
-use crate::client::proxies::{Proxy, ProxyKind};
+use crate::client::external_hosts;
 use crate::commands::stat;
 use crate::json::extended;
 use crate::traffic::{Filter, Grouping, Inventory, Name, Row, Sample, Snapshot, Traffic};
@@ -195,7 +193,7 @@ fn observe(mesh: Arc<Mesh>, window: &mut Window) -> Observation {
     let traffic = Traffic::between(start, &snapshot);
     let (filter, inventory) = (Filter::default(), Inventory::default());
     let rows = |grouping| traffic.rows(grouping, &filter, &inventory);
-    let external_hosts = external_hosts(&proxies);
+    let external_hosts = external_hosts::list(&proxies);
     let figures = Figures {
         external_hosts: external_hosts.clone(),
         workloads: rows(Grouping::Workloads),
@@ -221,41 +219,6 @@ fn observe(mesh: Arc<Mesh>, window: &mut Window) -> Observation {
     observation
 }
 
-/// Those of the history's length, summed over the nodes. An older ztunnel has none, and the sample reports one that does not respond.
-fn external_hosts(proxies: &[Arc<Proxy>]) -> Vec<ExternalHost> {
-    let ztunnels = Vec::from_iter(
-        proxies
-            .iter()
-            .filter(|proxy| proxy.kind == ProxyKind::Ztunnel),
-    );
-    let lists = concurrently(&ztunnels, |ztunnel| {
-        ztunnel
-            .admin()
-            .json::<Vec<ExternalHost>>(AdminRequest::Get("/debug/external"))
-    });
-    let mut sums = BTreeMap::<_, ExternalHost>::new();
-    for host in lists
-        .into_iter()
-        .flatten()
-        .flatten()
-        .filter(|host| host.idle_seconds <= history::LENGTH.as_secs())
-    {
-        let entry = sums.entry((
-            host.namespace.clone(),
-            host.workload.clone(),
-            host.host.clone(),
-            host.port,
-        ));
-        let entry = entry.and_modify(|sum| {
-            sum.connections += host.connections;
-            sum.failed += host.failed;
-            sum.idle_seconds = sum.idle_seconds.min(host.idle_seconds);
-        });
-        entry.or_insert(host);
-    }
-    sums.into_values().collect()
-}
-
 pub(super) fn unix_milliseconds() -> u128 {
     UNIX_EPOCH.elapsed().unwrap_or_default().as_millis()
 }
@@ -263,6 +226,7 @@ pub(super) fn unix_milliseconds() -> u128 {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::client::proxies::ProxyKind;
     use crate::traffic::Reporter;
 
     #[test]

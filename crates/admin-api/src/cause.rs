@@ -41,6 +41,8 @@ pub enum Code {
     /// An open connection is no longer allowed.
     PolicyChanged,
     NetworkPolicy,
+    /// The destination is outside the cluster, and no ServiceEntry allows it.
+    EgressDenied,
     ExternalAuthorization,
     /// Any other access check.
     Denied,

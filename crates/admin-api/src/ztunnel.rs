@@ -31,17 +31,30 @@ pub struct PathAttempt {
     pub error: Option<String>,
 }
 
-/// An entry of `/debug/external`: the connections of a workload to a destination that the mesh does not know.
+/// An entry of `/debug/external`: the connections of a workload to a destination outside the cluster.
 #[derive(Debug, Clone, Default, PartialEq, Eq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct ExternalHost {
     pub namespace: String,
     pub workload: String,
-    /// The name that a pod of the namespace last resolved to the address, or else the address.
+    /// The name by which the client knows it, or else the address.
     pub host: String,
     pub port: u16,
+    /// `udp`, or absent for TCP.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub protocol: Option<String>,
+    /// NAMESPACE/NAME of a ServiceEntry or Service that lists it.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub listed_by: Option<String>,
     pub connections: u64,
+    /// Those that could not be opened, including the denied ones.
     pub failed: u64,
+    /// By the egress mode `deny`.
+    pub denied: u64,
+    /// Whether the last connection was one of those.
+    pub is_denied: bool,
+    /// Reported by the egress mode `audit`.
+    pub would_deny: u64,
     /// The time since the last connection was opened.
     pub idle_seconds: u64,
 }
@@ -64,6 +77,8 @@ pub struct State {
     /// Absent from a ztunnel that cannot enforce NetworkPolicies.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub enforces_network_policy: Option<bool>,
+    /// False for a ztunnel that ignores egress modes.
+    pub supports_egress_modes: bool,
 }
 
 impl State {

@@ -138,6 +138,8 @@ struct WorkloadDump<'a> {
     draining: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     exclusions: Option<&'a crate::workload::Exclusions>,
+    #[serde(skip_serializing_if = "Option::is_none")]
+    egress: Option<&'a crate::workload::EgressPolicy>,
     #[serde(skip_serializing_if = "is_default")]
     east_west_gateway: bool,
     #[serde(skip_serializing_if = "Vec::is_empty")]
@@ -192,6 +194,7 @@ impl Serialize for Workload {
             udp_tunnel: self.udp_tunnel,
             draining: self.draining,
             exclusions: self.exclusions.as_deref(),
+            egress: self.egress.as_deref(),
             east_west_gateway: self.east_west_gateway,
             remote_ingresses: strings(&self.remote_ingresses),
             remote_name: self.remote_name.as_deref(),

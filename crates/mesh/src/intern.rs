@@ -95,6 +95,7 @@ impl Interner {
             member: _,
             linkerd: _,
             exclusions: _,
+            egress: _,
             network_policy,
             peer_authentication: _,
             udp_tunnel: _,

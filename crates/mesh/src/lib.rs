@@ -8,6 +8,7 @@
 //!  wire bytes ──► batch ──► from_proto ─┐
 //!                                       ├─► workload, service, policy ──► store ──► balance    (uses endpoint_health, failover)
 //!  local file ──► local ────────────────┘                                   ├─────► authorize  (dry runs use access_history)
+//!                                                                           ├─────► egress
 //!                                                                           └─────► dump       (config dump)
 //! ```
 //!
@@ -22,6 +23,7 @@ mod batch;
 pub mod cluster_waypoints;
 mod collector;
 pub mod dump;
+pub mod egress;
 mod endpoint_health;
 pub mod failover;
 mod from_proto;

@@ -221,6 +221,23 @@ impl Store {
         })
     }
 
+    /// Whether a pod has this address. A node's address is known by the pods in its network.
+    pub fn is_pod_or_node(&self, network: &str, address: IpAddr) -> bool {
+        let pod = self
+            .workloads
+            .by_address(network, address, Workload::is_pod);
+        pod.is_some() || self.sharing_address(network, address).any(|it| it.is_pod())
+    }
+
+    /// The workloads that have this address without owning it: the pods in a node's network, and declared endpoints.
+    pub(crate) fn sharing_address(
+        &self,
+        network: &str,
+        address: IpAddr,
+    ) -> impl Iterator<Item = &Arc<Workload>> {
+        self.workloads.sharing_address(network, address)
+    }
+
     /// Whether the address is still listed, but belonged to a pod that took UDP in tunnels and is gone.
     pub fn is_withdrawn(&self, address: IpAddr) -> bool {
         self.withdrawn.contains(address)
@@ -397,10 +414,10 @@ impl Store {
     /// An address, as NetworkPolicies see it.
     pub fn policy_endpoint(&self, network: &str, ip: IpAddr) -> network_policy::Endpoint {
         let ip = ip.to_canonical();
-        let pod = self
-            .workload_by_ip(network, ip)
-            .and_then(|workload| workload.network_policy.clone());
-        network_policy::Endpoint { ip, pod }
+        match self.workload_by_ip(network, ip) {
+            Some(workload) => workload.policy_endpoint(ip),
+            None => network_policy::Endpoint::unknown(ip),
+        }
     }
 
     /// A policy by its key.

@@ -5,6 +5,7 @@
 //! others are in a shared [`WorkloadTemplate`].
 
 mod addresses;
+mod egress;
 mod exclusions;
 mod linkerd;
 mod name;
@@ -20,6 +21,7 @@ use spiffe::SpiffeId;
 use crate::address::{GatewayAddress, NamespacedHostname, Ports};
 use crate::pod_uid::PodUid;
 pub use addresses::IpAddresses;
+pub use egress::{EgressMode, EgressPolicy};
 pub use exclusions::Exclusions;
 pub use linkerd::{Linkerd, Relay};
 pub use name::WorkloadName;
@@ -96,6 +98,8 @@ pub struct WorkloadTemplate {
     /// Set if it accepts Linkerd's mutual TLS.
     pub linkerd: Option<Arc<Linkerd>>,
     pub exclusions: Option<Box<Exclusions>>,
+    /// `None` if it may connect to any destination outside the cluster.
+    pub egress: Option<Box<EgressPolicy>>,
     /// What NetworkPolicies can match. `None` unless it is a pod of this cluster, and the mesh enforces them.
     pub network_policy: Option<Arc<network_policy::Pod>>,
     /// NAMESPACE/NAME of the PeerAuthentication that sets its mode, if the control plane names it.
@@ -166,6 +170,7 @@ impl Workload {
             member: None,
             linkerd: None,
             exclusions: None,
+            egress: None,
             network_policy: None,
             peer_authentication: None,
             udp_tunnel: false,
@@ -217,6 +222,7 @@ impl Workload {
         network_policy::Endpoint {
             ip: ip.to_canonical(),
             pod: self.network_policy.clone(),
+            is_in_mesh: self.protocol == TunnelProtocol::Hbone,
         }
     }
 

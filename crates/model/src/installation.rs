@@ -1,6 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The control plane's namespace and revision, and the object names derived from them.
 
+pub use proto::workload::egress::Mode as EgressMode;
+
 use crate::consent::Consent;
 use crate::wellknown;
 
@@ -27,10 +29,29 @@ pub struct Installation {
     pub enforces_cilium_policy: bool,
     /// The namespaces whose pods may exempt traffic from capture.
     pub exclusion_namespaces: Vec<String>,
+    pub egress: EgressSettings,
     pub consent: Consent,
     /// Whether a request to another cluster passes one waypoint. If not, across networks it passes that of each cluster.
     pub single_waypoint: bool,
     pub remote_trust_domains: spiffe::RemoteTrustDomains,
+}
+
+/// What the operator lets pods reach outside the cluster.
+#[derive(Debug, Clone, Default, PartialEq, Eq)]
+pub struct EgressSettings {
+    pub mode: EgressMode,
+    /// The namespaces whose ServiceEntries count for all pods, besides the root namespace.
+    pub entry_namespaces: Vec<String>,
+}
+
+/// Reads a mode as a setting or a label spells it.
+pub fn egress_mode(text: &str) -> Option<EgressMode> {
+    match text {
+        "allow" => Some(EgressMode::Allow),
+        "audit" => Some(EgressMode::Audit),
+        "deny" => Some(EgressMode::Deny),
+        _ => None,
+    }
 }
 
 impl Installation {
@@ -50,6 +71,7 @@ impl Installation {
             enforces_network_policy: false,
             enforces_cilium_policy: false,
             exclusion_namespaces: Vec::new(),
+            egress: EgressSettings::default(),
             single_waypoint: true,
             remote_trust_domains: spiffe::RemoteTrustDomains::default(),
         }

@@ -25,6 +25,8 @@ pub(crate) const REDIRECTION: &str = "ambient.istio.io/redirection";
 pub(crate) const UDP_REDIRECTION: &str = "culvert.io/udp-redirection";
 /// Label of a Namespace or Pod: `ambient` puts pods in the mesh, `none` keeps them out.
 pub(crate) const DATAPLANE_MODE: &str = "istio.io/dataplane-mode";
+/// Label of a Namespace: its egress mode.
+pub const EGRESS: &str = "culvert.io/egress";
 /// The GatewayClass of waypoints.
 pub(crate) const WAYPOINT_CLASS: &str = "istio-waypoint";
 /// The GatewayClass of east-west gateways.

@@ -54,6 +54,12 @@ whose entries replace those of the same name. They come last, so that they can r
 {{- with (.Values.capture).trafficExclusionNamespaces }}
 - {name: TRAFFIC_EXCLUSION_NAMESPACES, value: {{ join "," . | quote }}}
 {{- end }}
+{{- if ne ((.Values.egress).mode | default "allow") "allow" }}
+- {name: EGRESS_MODE, value: {{ quote .Values.egress.mode }}}
+{{- end }}
+{{- with (.Values.egress).serviceEntryNamespaces }}
+- {name: EGRESS_SERVICE_ENTRY_NAMESPACES, value: {{ join "," . | quote }}}
+{{- end }}
 {{- with .settings.externalCa }}
 - {name: EXTERNAL_CA_ADDRESS, value: {{ quote . }}}
 {{- end }}
@@ -91,6 +97,9 @@ whose entries replace those of the same name. They come last, so that they can r
 - {name: KUBELET_PROBES, value: tagged}
 {{- with (.Values.capture).trafficExclusionNamespaces }}
 - {name: TRAFFIC_EXCLUSION_NAMESPACES, value: {{ join "," . | quote }}}
+{{- end }}
+{{- if ne ((.Values.egress).mode | default "allow") "allow" }}
+- {name: EGRESS_MODE, value: {{ quote .Values.egress.mode }}}
 {{- end }}
 {{- if (.Values.capture).holdSyn }}
 - {name: HOLD_SYN, value: "true"}

@@ -134,14 +134,18 @@ impl LabHandle {
         })
     }
 
+    /// Restarts the control plane with further variables, as lines of `NAME=VALUE`.
+    pub fn restart_control_plane_with(&self, variables: &str) -> Result<()> {
+        let file = self.state().control_plane_environment();
+        let earlier = std::fs::read_to_string(&file).unwrap_or_default();
+        std::fs::write(&file, format!("{earlier}\n{variables}\n"))
+            .with_context(|| format!("cannot write {}", file.display()))?;
+        self.kill(self.state().cluster().daemon())
+    }
+
     /// Restarts the control plane with NetworkPolicy enforcement, and waits until both ztunnels follow.
     pub fn enforce_network_policy(&self) -> Result<()> {
-        let file = self.state().control_plane_environment();
-        let variables = std::fs::read_to_string(&file).unwrap_or_default();
-        std::fs::write(&file, format!("{variables}\nENFORCE_NETWORK_POLICY=true\n"))
-            .with_context(|| format!("cannot write {}", file.display()))?;
-        self.kill(self.state().cluster().daemon())?;
-
+        self.restart_control_plane_with("ENFORCE_NETWORK_POLICY=true")?;
         Node::ALL.into_iter().try_for_each(|node| {
             self.wait_for_config(node, "NetworkPolicy is enforced", |dump| {
                 ensure!(dump["enforcesNetworkPolicy"] == true, "it is not");

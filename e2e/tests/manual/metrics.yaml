@@ -67,6 +67,7 @@ sections:
     culvert_connect_retries_total: [counter, destination_service reason, "`reason` is `handshake`, `peer_identity`, `refused`, `status`, `timeout`, `tunnel` or `unreachable`."]
     culvert_connections_refused_total: [counter, reason, "`connections`: the pod's share of the file descriptors, or `MAX_CONNECTIONS_PER_POD`. `half_open_tunnels`: `MAX_HALF_OPEN_TUNNELS_PER_POD`. Also counts refusals whose log line is throttled."]
     culvert_dns_refused_total: [counter, reason, "`pod_busy`, `node_busy`: too many queries in flight. `unknown_source`: the pod's workload is unknown. `unreadable`: an invalid query. `upstream`: forwarding failed."]
+    culvert_egress_violations_total: [counter, mode namespace, "`mode` is `deny` or `audit`. `namespace` is the client's."]
     culvert_ejected_endpoints: [gauge, "", ""]
     culvert_endpoint_ejections_total: [counter, "", ""]
     culvert_handover_connections_drained_total: [counter, reason, "`unsupported`, `h2_engine`, `double_hbone`, `linkerd`, `unsettled` or `refused`; see [Upgrade](../upgrading.md#how-ztunnel-is-replaced)."]

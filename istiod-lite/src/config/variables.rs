@@ -189,6 +189,10 @@ const VARIABLES: &[Variable] = &[
         .flag("lease-retry-period"),
     variable("TRAFFIC_EXCLUSION_NAMESPACES", "", "Namespaces whose pods may exempt ports and addresses from capture and policy, separated by commas; set it on the node agent too")
         .flag("traffic-exclusion-namespaces").syntax(Syntax::List),
+    variable("EGRESS_MODE", "allow", "What ztunnel does with a connection that leaves the cluster, unless a ServiceEntry lists its destination; set it on the node agent too")
+        .flag("egress-mode").syntax(Syntax::OneOf(&["allow", "audit", "deny"])),
+    variable("EGRESS_SERVICE_ENTRY_NAMESPACES", "", "Namespaces whose ServiceEntries allow egress for all pods, besides the root namespace, separated by commas")
+        .flag("egress-service-entry-namespaces").syntax(Syntax::List),
     variable("ENFORCE_NETWORK_POLICY", "false", "Whether ztunnels and waypoints enforce Kubernetes NetworkPolicies on the ports and peers inside tunnels")
         .flag("enforce-network-policy").syntax(Syntax::BOOLEAN),
     variable("ENFORCE_CILIUM_NETWORK_POLICY", "false", "Whether they enforce CiliumNetworkPolicies too, beside an IPAM agent that does; it implies ENFORCE_NETWORK_POLICY and CIDR_GROUPS_ENABLED")

@@ -105,6 +105,7 @@ fn workload_workload() {
             udp_tunnel: false,
             draining: false,
             exclusions: None,
+            egress: None,
             uid: text("u"),
             name: text("n"),
             namespace: text("s"),

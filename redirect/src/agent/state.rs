@@ -60,6 +60,8 @@ pub(crate) struct NodeOptions {
     pub syns: Syns,
     /// The namespaces in which Istio's exclusion annotations count.
     pub exclusion_namespaces: Vec<String>,
+    /// Whether the mesh's egress mode is `deny`. No other namespace may then exempt outbound ports.
+    pub denies_egress: bool,
     pub probe_sources: ProbeSources,
     /// None where probes are rewritten.
     pub probe_key: Option<ProbeKey>,
@@ -416,6 +418,8 @@ impl AgentState {
         }
         if node.exclusion_namespaces.contains(&pod.namespace) {
             skipped.extend(Skipped::parse(&pod.annotations, &named).0);
+        } else if node.denies_egress {
+            skipped.outbound_ports = Default::default();
         }
 
         PodOptions {

@@ -41,6 +41,9 @@ const VARIABLES: &[Variable] = &[
         "Namespaces whose pods may exempt ports and addresses from capture and policy, separated by commas; set it on \
          the control plane too")
         .flag("traffic-exclusion-namespaces").syntax(Syntax::List),
+    variable("EGRESS_MODE", "allow",
+        "The control plane's setting; with deny, Linkerd's skip-outbound-ports counts only in TRAFFIC_EXCLUSION_NAMESPACES")
+        .flag("egress-mode").syntax(Syntax::OneOf(&["allow", "audit", "deny"])),
     variable("LINKERD_ENABLED", "false", "Honour Linkerd's annotations that skip ports and subnets")
         .flag("linkerd").syntax(Syntax::BOOLEAN),
     variable("LINKERD_INJECT_ENROLS", "false",

@@ -104,6 +104,7 @@ pub(super) fn config_dump(admin: &AdminState) -> AdminResponse {
         recent_failures: admin.recorder.recent_failures.latest(),
         ejected_endpoints: admin.endpoints.ejected(),
         enforces_network_policy: Some(enforces_network_policy),
+        supports_egress_modes: true,
     };
 
     // Reads a file, so it must not run under the mesh lock.

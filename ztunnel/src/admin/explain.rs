@@ -9,7 +9,9 @@ mod arrival;
 mod names;
 mod path;
 
-use admin_api::cause::{Cause, Code, ObjectRef};
+use std::net::IpAddr;
+
+use admin_api::cause::{Cause, Code};
 use admin_api::ztunnel::{Explanation, PolicyVerdict, Transport, WorkloadSummary};
 use mesh::{Decision, EndpointHealth, PolicySet, Store, Workload};
 use network_policy::{Direction, Flow, Verdict};
@@ -28,6 +30,8 @@ pub(crate) struct ExplainContext<'a> {
     pub cluster: &'a str,
     pub proxy_ports: ProxyPorts,
     pub now: std::time::Instant,
+    /// The names that a pod of this node has resolved to an address.
+    pub resolved_names: &'a dyn Fn(&Workload, IpAddr) -> Vec<String>,
 }
 
 /// The connection to explain.
@@ -51,8 +55,22 @@ pub(crate) fn explain(
     query: ExplainQuery<'_>,
 ) -> Result<Explanation, ExplainError> {
     let source = names::source(ctx, query.source)?;
-    let destination = names::destination(ctx, query, &source)?;
-    Ok(path::trace(ctx, &source, destination, query.protocol))
+    match names::destination(ctx, query, &source) {
+        Ok(address) => Ok(path::trace(ctx, &source, address, None, query.protocol)),
+        Err(error) => {
+            // Only an egress mode has something to say about a name that leads to no address of the mesh.
+            let named = names::outside_name(query).filter(|_| source.egress.is_some());
+            let (host, port) = named.ok_or(error)?;
+            let address = (path::UNRESOLVED_IP, port).into();
+            Ok(path::trace(
+                ctx,
+                &source,
+                address,
+                Some(&host),
+                query.protocol,
+            ))
+        }
+    }
 }
 
 fn summarize(ctx: ExplainContext<'_>, workload: &Workload) -> WorkloadSummary {
@@ -95,7 +113,7 @@ fn apply_network_policies(
         match store.network_policies().evaluate(flow, direction) {
             Verdict::NotIsolated => {}
             Verdict::Allowed(policy) => {
-                let object = ObjectRef::new("NetworkPolicy", &policy.to_string());
+                let object = mesh::network_policy_object(&policy.to_string());
                 verdict.policies.push(object.title());
                 verdict.policy_objects.push(object);
             }

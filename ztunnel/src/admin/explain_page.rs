@@ -44,10 +44,7 @@ pub(super) fn page(admin: &AdminState, request: &AdminRequest) -> AdminResponse 
         destination,
         port,
     };
-    let explained = explain(
-        context(admin, &admin.mesh.read(), &EndpointHealth::default()),
-        query,
-    );
+    let explained = with_context(admin, |ctx| explain(ctx, query));
     let mut explanation = match explained {
         Ok(explanation) => explanation,
         Err(error) => return text(StatusCode::NOT_FOUND, format!("{error}\n")),
@@ -77,10 +74,7 @@ pub(super) fn arrival_page(admin: &AdminState, request: &AdminRequest) -> AdminR
         Ok(parsed) => parsed,
         Err(error) => return error.response(),
     };
-    let (mut decision, application) = arrive(
-        context(admin, &admin.mesh.read(), &EndpointHealth::default()),
-        &parsed,
-    );
+    let (mut decision, application) = with_context(admin, |ctx| arrive(ctx, &parsed));
 
     let application = application.filter(|application| {
         decision.allowed && admin.mesh.read().is_local(&application.workload)
@@ -114,20 +108,21 @@ pub(super) fn arrival_page(admin: &AdminState, request: &AdminRequest) -> AdminR
     json(&with_last_failure(report, failure))
 }
 
-/// `health` is empty, so that an ejected endpoint is explained too.
-fn context<'a>(
-    admin: &'a AdminState,
-    store: &'a Store,
-    health: &'a EndpointHealth,
-) -> ExplainContext<'a> {
-    ExplainContext {
-        store,
-        health,
+fn with_context<T>(admin: &AdminState, run: impl FnOnce(ExplainContext<'_>) -> T) -> T {
+    let pods = &admin.proxies.shared().local_pods;
+    run(ExplainContext {
+        store: &admin.mesh.read(),
+        // Empty, so that an ejected endpoint is explained too.
+        health: &EndpointHealth::default(),
         network: admin.proxies.network(),
         cluster: &admin.cluster_id,
         proxy_ports: admin.proxies.proxy_ports(),
         now: Instant::now(),
-    }
+        resolved_names: &|client, address| {
+            let pod = pods.named_like(client);
+            pod.map(|pod| pod.names.of(address)).unwrap_or_default()
+        },
+    })
 }
 
 fn complete_departure(admin: &AdminState, explanation: &Explanation, departure: &mut Report) {

@@ -240,21 +240,7 @@ impl Query {
     /// The name in lower case and without the trailing dot. `None` if it is not a valid hostname, and so not a
     /// service's.
     pub fn host(&self) -> Option<String> {
-        let mut host = String::with_capacity(self.question.len());
-        for label in self.labels() {
-            let valid = label.iter().all(
-                |byte| matches!(byte, b'a'..=b'z' | b'A'..=b'Z' | b'0'..=b'9' | b'-' | b'_' | b'*'),
-            );
-            if !valid {
-                return None;
-            }
-            if !host.is_empty() {
-                host.push('.');
-            }
-            host.extend(label.iter().copied().map(char::from));
-        }
-        host.make_ascii_lowercase();
-        Some(host).filter(|host| !host.is_empty())
+        host_of(self.labels())
     }
 
     /// The name for display, with special bytes escaped.
@@ -422,35 +408,73 @@ pub fn addresses_in(response: &[u8], family: Family) -> Vec<IpAddr> {
 
 /// Like [`addresses_in`], with the TTL of each address.
 pub fn records_in(response: &[u8], family: Family) -> Vec<(IpAddr, Duration)> {
-    let mut found = Vec::new();
-    if response.len() < HEADER_LEN {
-        return found;
-    }
-    let counts = counts(response);
-    let mut offset = HEADER_LEN;
-    for _question in 0..counts[0] {
-        match skip_name(response, offset) {
-            Some(end) => offset = end + 4,
-            None => return found,
-        }
-    }
-    for _record in 0..counts[1] {
-        let Some(record) = record_at(response, offset) else {
-            return found;
-        };
-        offset = record.data.end;
-        if record.class != CLASS_IN || record.record_type != family.record_type() {
-            continue;
-        }
-        let seconds = record.seconds();
+    let records = answers_of_type(response, family.record_type()).filter_map(|record| {
+        let ttl = Duration::from_secs(record.seconds().into());
         let data = &response[record.data];
         let address = match family {
             Family::V4 => <[u8; 4]>::try_from(data).ok().map(IpAddr::from),
             Family::V6 => <[u8; 16]>::try_from(data).ok().map(IpAddr::from),
         };
-        found.extend(address.map(|address| (address, Duration::from_secs(seconds.into()))));
+        Some((address?, ttl))
+    });
+    records.collect()
+}
+
+/// The targets of the answer's CNAME records that are valid host names, in lower case.
+pub fn aliases_in(response: &[u8]) -> impl Iterator<Item = String> {
+    answers_of_type(response, RecordType::CNAME)
+        .filter_map(|record| host_of(labels_at(response, record.data.start)?))
+}
+
+/// Ends at the first malformed record.
+fn answers_of_type(response: &[u8], wanted: RecordType) -> impl Iterator<Item = RawRecord> {
+    let [questions, answers, ..] = counts(response);
+    let mut offset = (0..questions).try_fold(HEADER_LEN, |offset, _| {
+        Some(skip_name(response, offset)? + 4)
+    });
+    let records = (0..answers).map_while(move |_| {
+        let record = record_at(response, offset?)?;
+        offset = Some(record.data.end);
+        Some(record)
+    });
+    records.filter(move |record| record.class == CLASS_IN && record.record_type == wanted)
+}
+
+/// The labels of a name, with its compression pointers followed. `None` if it is malformed or too long.
+fn labels_at(message: &[u8], mut offset: usize) -> Option<Vec<&[u8]>> {
+    let mut labels = Vec::new();
+    let mut length = 1;
+    // Pointers can form a loop.
+    for _ in 0..MAX_NAME {
+        match usize::from(*message.get(offset)?) {
+            0 => return (length <= MAX_NAME).then_some(labels),
+            label if label <= MAX_LABEL => {
+                labels.push(message.get(offset + 1..=offset + label)?);
+                length += 1 + label;
+                offset += 1 + label;
+            }
+            0xc0.. => offset = usize::from(u16_at(message, offset)? & 0x3fff),
+            _ => return None,
+        }
     }
-    found
+    None
+}
+
+/// A name in lower case and without the trailing dot. `None` if it is not a valid host name.
+fn host_of<'a>(labels: impl IntoIterator<Item = &'a [u8]>) -> Option<String> {
+    let is_valid = |byte: &u8| byte.is_ascii_alphanumeric() || matches!(byte, b'-' | b'_' | b'*');
+    let mut host = String::with_capacity(MAX_LABEL);
+    for label in labels {
+        if !label.iter().all(is_valid) {
+            return None;
+        }
+        if !host.is_empty() {
+            host.push('.');
+        }
+        host.extend(label.iter().copied().map(char::from));
+    }
+    host.make_ascii_lowercase();
+    Some(host).filter(|host| !host.is_empty())
 }
 
 /// All records except OPT; `None` unless the whole message parses.

@@ -15,6 +15,7 @@ use super::listener::Listener;
 use super::listener_kind::{self, ListenerKind};
 use super::state::Pod;
 use super::syn_queue;
+use crate::dns::resolved;
 use crate::hot_restart::NamedSockets;
 use crate::proxy::context::{Capture, PodContext, SharedState, StartError};
 use crate::proxy::dns::{self, DnsProxy};
@@ -65,6 +66,9 @@ impl PodProxy {
             holds_syns,
         } = pod.clone();
         let context = PodContext::new(uid, info, netns, capture, shared)?;
+        if let Some(file) = inherited.take(resolved::FILE_NAME) {
+            context.names.inherit(file);
+        }
         context.holds_syns.send_replace(holds_syns);
         // The predecessor has the queue until the takeover, and needs the sockets of the SYNs that it releases.
         let defers_outbound = holds_syns && inherited.len() > 0;
@@ -129,8 +133,9 @@ impl PodProxy {
         })
     }
 
-    /// Adds duplicates of the pod's listeners, for another process to accept from.
+    /// Adds duplicates of the pod's listeners, for another process to accept from, and its resolved names.
     pub(super) fn export_listeners(&self, sockets: &mut NamedSockets) -> io::Result<()> {
+        sockets.add(resolved::FILE_NAME, &self.context.names.export()?)?;
         if let Some(udp) = &*self.udp.lock() {
             udp.export(|name, socket| sockets.add(name, &socket))?;
         }

@@ -26,9 +26,9 @@ use crate::proxy::context::{Capture, PodContext, SharedState, StartError};
 use crate::proxy::dns::DnsProxy;
 use crate::proxy::dry_run::{DryRunCandidates, DryRunReport};
 use crate::proxy::held_syns::HoldState;
-use crate::proxy::new_waypoints;
 use crate::proxy::resume::ServedPods;
 use crate::proxy::suspended::PodId;
+use crate::proxy::{egress, new_waypoints};
 use crate::route::ProxyPorts;
 
 /// The progress of a pod that is leaving the mesh.
@@ -314,12 +314,13 @@ impl Proxies {
         }
     }
 
-    /// Closes the connections that skip a waypoint. Runs for the lifetime of the process.
-    pub(crate) async fn watch_waypoints(&self) {
+    /// Closes the connections that skip a waypoint, or that an egress mode denies. Runs for the lifetime of the process.
+    pub(crate) async fn watch_outbound(&self) {
         loop {
             sleep(new_waypoints::CHECK_INTERVAL).await;
             for pod in self.snapshot() {
                 new_waypoints::check(&pod.context);
+                egress::recheck(&pod.context).await;
             }
         }
     }

@@ -4,7 +4,7 @@
 //! A connection is registered before it is first authorized, so a change in between is not missed. Also provides the
 //! connection list of the admin API. Sharded by worker, so that opening a connection does not contend on a lock.
 
-use std::collections::HashMap;
+use std::collections::{HashMap, HashSet};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
@@ -131,7 +131,7 @@ pub(crate) enum Signal {
 /// The interned state of a connection: everything but the source port, which is 0 here.
 #[derive(Clone, PartialEq, Eq, Hash)]
 struct SharedInfo {
-    /// `None` for outbound connections, which are never re-authorized.
+    /// `None` for outbound connections.
     attrs: Option<InboundAttributes>,
     view: ConnectionView,
 }
@@ -303,6 +303,43 @@ impl ConnectionTracker {
             }
         }
         stopped
+    }
+
+    /// The open connections that differ in more than their source port.
+    fn distinct(&self) -> HashSet<Arc<SharedInfo>> {
+        let mut all = HashSet::new();
+        for shard in &self.shards {
+            let entries = &shard.state.lock().entries;
+            all.extend(entries.iter().map(|(_, entry)| Arc::clone(&entry.info)));
+        }
+        all
+    }
+
+    /// The inbound ones of those.
+    pub(crate) fn distinct_inbound(&self) -> Vec<InboundAttributes> {
+        let all = self.distinct().into_iter();
+        all.filter_map(|info| info.attrs.clone()).collect()
+    }
+
+    /// The outbound ones of those, with the source port 0.
+    pub(crate) fn distinct_outbound(&self) -> Vec<ConnectionView> {
+        let outbound = self
+            .distinct()
+            .into_iter()
+            .filter(|info| info.attrs.is_none());
+        outbound.map(|info| info.view.clone()).collect()
+    }
+
+    /// Stops the connections that an entry of [`Self::distinct_outbound`] stands for.
+    pub(crate) fn stop_outbound(&self, view: &ConnectionView, reason: &Arc<str>) {
+        for shard in &self.shards {
+            for (_, entry) in &mut shard.state.lock().entries {
+                if entry.info.attrs.is_none() && entry.info.view == *view {
+                    entry.set_verdict(Arc::clone(reason));
+                    shard.stop(entry, StopReason::Denied);
+                }
+            }
+        }
     }
 
     /// Stops all open connections and any that are registered later.

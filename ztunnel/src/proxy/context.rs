@@ -53,6 +53,7 @@ use crate::config::{
 };
 use crate::dns::Resolver;
 use crate::dns::hostnames::HostResolver;
+use crate::dns::resolved::ResolvedNames;
 use crate::dns::upstreams::SocketContext;
 use crate::endpoints::EndpointTracker;
 use crate::failure::Failure;
@@ -142,6 +143,7 @@ pub(crate) struct PodContext {
     tunnels: Box<[hbone::TunnelRegistry]>,
     /// Throughput history per destination.
     pub hints: ThroughputHints,
+    pub names: ResolvedNames,
     /// Recent inbound connections, for policy dry runs.
     recent: Mutex<AccessHistory<InboundAttributes>>,
     /// The worker that runs the listeners.
@@ -192,6 +194,7 @@ impl PodContext {
             pools: (0..workers).map(|_| OnceLock::new()).collect(),
             tunnels: (0..workers).map(|_| Default::default()).collect(),
             hints: ThroughputHints::default(),
+            names: ResolvedNames::default(),
             recent: Mutex::default(),
             home: shared.workers.assign_home(),
             shared: Arc::clone(shared),

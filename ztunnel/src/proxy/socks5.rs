@@ -195,8 +195,9 @@ async fn resolve(pod: &PodContext, source: &Workload, host: &str) -> Result<IpAd
     };
     let mut outcome = Err(ResolveError::InvalidName(host.to_owned()));
     for family in [Family::V4, Family::V6].into_iter().filter(has) {
+        let (mesh, sockets) = (&pod.shared.mesh, pod.dns_sockets());
         outcome = resolver
-            .resolve(&pod.shared.mesh, pod.dns_sockets(), source, host, family)
+            .resolve(mesh, sockets, &pod.names, source, host, family)
             .await;
         if !matches!(outcome, Err(ResolveError::NoAddress { .. })) {
             break;

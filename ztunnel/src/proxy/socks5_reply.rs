@@ -49,6 +49,7 @@ impl Reply {
         match failure {
             Failure::Denied(..)
             | Failure::NetworkPolicy(_)
+            | Failure::Egress(_)
             | Failure::PolicyChanged(_)
             | Failure::Loop(_)
             | Failure::PodBinding(

@@ -9,6 +9,7 @@ use std::net::IpAddr;
 use std::sync::Arc;
 
 use hbone::wire::Authority;
+use mesh::egress::matching_hosts;
 use mesh::service::Mode;
 use mesh::{AddressOwner, GatewayAddress, GatewayDestination, NamespacedHostname, Store, Workload};
 
@@ -166,6 +167,28 @@ pub(crate) fn outbound(store: &Store, input: &RouteInput<'_>) -> RequiredKeys {
         // A connection addressed to a workload uses that workload's waypoint.
         for waypoint in endpoints.iter().flat_map(|endpoint| &endpoint.waypoint) {
             keys.add_once(store, waypoint, &source.network, client);
+        }
+    }
+    keys
+}
+
+/// The keys of what may allow a connection under an egress mode: the owners of its addresses, and the ServiceEntries
+/// that count and could list one of its names.
+pub(crate) fn egress(
+    store: &Store,
+    source: &Workload,
+    addresses: [IpAddr; 2],
+    names: &[String],
+) -> RequiredKeys {
+    let mut keys = RequiredKeys::default();
+    for address in addresses {
+        keys.add_address(store, &source.network, address);
+    }
+
+    let listed = source.egress.iter().flat_map(|it| &it.entry_namespaces);
+    for namespace in listed.map(String::as_str).chain([&*source.namespace]) {
+        for host in names.iter().flat_map(|name| matching_hosts(name)) {
+            keys.add_service(store, &NamespacedHostname::new(namespace, host));
         }
     }
     keys

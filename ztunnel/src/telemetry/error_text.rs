@@ -46,7 +46,7 @@ fn prefix(failure: &Failure, reporter: Reporter) -> Option<Cow<'static, str>> {
                 ..
             },
         ) => return Some(format!("http status: {}", StatusCode::from_u16(*status).ok()?).into()),
-        Failure::NetworkPolicy(_) => REJECTION,
+        Failure::NetworkPolicy(_) | Failure::Egress(_) => REJECTION,
         Failure::PolicyChanged(_) => "connection closed due to policy change",
         Failure::Drained | Failure::PodGone => "connection closed due to connection drain",
         Failure::Loop(_)

@@ -66,6 +66,7 @@ async fn the_dump_has_the_shape_that_istioctl_reads() {
             "predecessors",
             "ejectedEndpoints",
             "enforcesNetworkPolicy",
+            "supportsEgressModes",
             "limits",
         ],
     );

@@ -21,7 +21,7 @@ async fn the_predecessor_drains_and_exits_if_the_successor_takes_over_only_the_l
     let agent = node.accept_agent().await;
     node.send_snapshot(&agent).await;
     successor.wait_for_log(TAKEOVER_LOG).await;
-    for part in ["handed_over=3", "readiness changed"] {
+    for part in ["handed_over=4", "readiness changed"] {
         assert!(successor.log().contains(part), "{}", successor.log());
     }
     let mut after = node.connect().unwrap();

@@ -502,7 +502,7 @@ async fn a_successor_inherits_the_listener_and_the_predecessor_releases_it() {
         .wait_for_log("took over from the predecessor")
         .await;
     assert!(
-        successor.log().contains("handed_over=4"),
+        successor.log().contains("handed_over=5"),
         "{}",
         successor.log()
     );

@@ -7,6 +7,7 @@ use std::time::{Duration, Instant};
 use clap::Args;
 use time::OffsetDateTime;
 
+use super::egress::StrictestMode;
 use super::{
     Finding, Level, control_plane, gateway_certificates, held_syns, install, linkerd, nodes,
 };
@@ -73,6 +74,7 @@ pub(crate) fn render(findings: &[Finding], output: Output) -> (String, ExitCode)
 pub(crate) fn findings(ztunnels: &Ztunnels, scope: &Scope) -> Vec<Finding> {
     let mut findings = Vec::new();
     let mut opt_ins = held_syns::OptIns::default();
+    let mut egress = StrictestMode::default();
     if ztunnels.uses_cluster() {
         let namespace = &ztunnels.system_namespace;
         if let Err(error) = ztunnels.cluster.find::<Object>(NAMESPACES, namespace)
@@ -100,17 +102,23 @@ pub(crate) fn findings(ztunnels: &Ztunnels, scope: &Scope) -> Vec<Finding> {
         }
         let pods = ztunnels.mesh_pods();
         // A user who may not list these gets only the reasons that ztunnel knows.
-        let labelled = |kind| {
-            let path = format!("/api/v1/{kind}?labelSelector={}", held_syns::LABEL);
+        let labelled = |kind, label| {
+            let path = format!("/api/v1/{kind}?labelSelector={label}");
             ztunnels.cluster.items(&path).unwrap_or_default()
         };
         opt_ins = held_syns::OptIns {
             is_default: pods
                 .as_ref()
                 .is_ok_and(|pods| pods.agent_variable("HOLD_SYN") == Some("true")),
-            namespaces: labelled("namespaces"),
-            pods: labelled("pods"),
+            namespaces: labelled("namespaces", held_syns::LABEL),
+            pods: labelled("pods", held_syns::LABEL),
         };
+        let replicas = pods.iter().flat_map(|pods| &pods.replicas);
+        let mut modes = replicas.filter_map(|replica| replica.variables.get("EGRESS_MODE"));
+        egress = StrictestMode::new(
+            modes.next().map(String::as_str),
+            &labelled("namespaces", model::wellknown::EGRESS),
+        );
 
         findings.extend(match pods {
             Ok(pods) => check_mesh_pods(ztunnels, pods, scope),
@@ -126,13 +134,14 @@ pub(crate) fn findings(ztunnels: &Ztunnels, scope: &Scope) -> Vec<Finding> {
     match ztunnels.query(CONFIG_DUMP) {
         Ok(responses) => {
             let evaluate = |QueryResult::<ConfigDump> { target, result }| {
-                let held = result
-                    .as_ref()
-                    .map(|dump| held_syns::check(&target, &dump.state, &opt_ins));
-                let held = held.unwrap_or_default();
+                let mut ignored = Vec::new();
+                if let Ok(ConfigDump { state, .. }) = &result {
+                    ignored = held_syns::check(&target, state, &opt_ins);
+                    ignored.extend(egress.check(&target, state));
+                }
                 super::check_ztunnel(&target, result, scope, now)
                     .into_iter()
-                    .chain(held)
+                    .chain(ignored)
             };
             findings.extend(responses.into_iter().flat_map(evaluate));
         }

@@ -10,9 +10,9 @@ use super::{ConvertError, FieldError, gateway, ip, parse_enum, port, ports, requ
 use crate::address::NamespacedHostname;
 use crate::pod_uid::PodUid;
 use crate::workload::{
-    ApplicationProtocol, ApplicationTunnel, DEFAULT_CLUSTER, DEFAULT_SERVICE_ACCOUNT, HealthStatus,
-    Linkerd, Locality, MemberName, Membership, NetworkMode, TunnelProtocol, Workload, WorkloadName,
-    WorkloadTemplate, WorkloadType,
+    ApplicationProtocol, ApplicationTunnel, DEFAULT_CLUSTER, DEFAULT_SERVICE_ACCOUNT, EgressMode,
+    EgressPolicy, HealthStatus, Linkerd, Locality, MemberName, Membership, NetworkMode,
+    TunnelProtocol, Workload, WorkloadName, WorkloadTemplate, WorkloadType,
 };
 
 /// The xDS client keeps the resource's name, which is normally the UID. If so, they share one allocation.
@@ -73,6 +73,7 @@ fn convert(wire: wire::Workload, uid: &Arc<str>) -> Result<Workload, FieldError>
                 .map(|wire| exclusions(*wire).map(Box::new))
                 .transpose()
                 .map_err(|error| error.within("exclusions"))?,
+            egress: wire.egress.map(|wire| Box::new(egress_policy(*wire))),
             udp_services: wire
                 .udp_services
                 .into_iter()
@@ -126,6 +127,19 @@ fn convert(wire: wire::Workload, uid: &Arc<str>) -> Result<Workload, FieldError>
         native_tunnel: wire.native_tunnel,
         capacity: wire.capacity.unwrap_or(1),
     })
+}
+
+fn egress_policy(wire: wire::Egress) -> EgressPolicy {
+    let mode = |value: i32| match wire::egress::Mode::try_from(value) {
+        Ok(wire::egress::Mode::Allow) => EgressMode::Allow,
+        Ok(wire::egress::Mode::Audit) => EgressMode::Audit,
+        Ok(wire::egress::Mode::Deny) | Err(_) => EgressMode::Deny,
+    };
+    EgressPolicy {
+        mesh: mode(wire.mesh),
+        namespace: mode(wire.namespace),
+        entry_namespaces: wire.entry_namespaces,
+    }
 }
 
 fn identity(wire: &wire::Workload) -> Result<SpiffeId, FieldError> {

@@ -37,6 +37,8 @@ pub(super) struct WorkloadIndex {
     by_uid: HashSet<ByUid>,
     /// By network.
     by_address: HashMap<Arc<str>, AddressIndex>,
+    /// Those that do not own their address: the pods in a node's network, and declared endpoints.
+    by_shared_address: AddressIndex,
     by_hostname: HashMap<Arc<str>, Vec<Arc<Workload>>>,
     local_by_name: HashMap<Arc<str>, Vec<Arc<Workload>>>,
 }
@@ -85,6 +87,9 @@ impl WorkloadIndex {
             let network = self.by_address.entry(workload.network.clone()).or_default();
             network.insert(workload);
         }
+        if workload.network_mode == NetworkMode::HostNetwork {
+            self.by_shared_address.insert(workload);
+        }
         if !workload.hostname.is_empty() {
             let list = self.by_hostname.entry(workload.hostname.clone());
             sorted::insert(list.or_default(), workload);
@@ -104,6 +109,7 @@ impl WorkloadIndex {
                 self.by_address.remove(&workload.network);
             }
         }
+        self.by_shared_address.remove(&workload);
         sorted::remove_from(&mut self.by_hostname, &*workload.hostname, uid);
         sorted::remove_from(&mut self.local_by_name, &*workload.name, uid);
         Some(workload)
@@ -143,6 +149,15 @@ impl WorkloadIndex {
                 workload.protocol != TunnelProtocol::Hbone,
             )
         })
+    }
+
+    pub(super) fn sharing_address(
+        &self,
+        network: &str,
+        address: IpAddr,
+    ) -> impl Iterator<Item = &Arc<Workload>> {
+        let all = self.by_shared_address.get(address).iter();
+        all.filter(move |workload| *workload.network == *network)
     }
 
     pub(super) fn by_hostname(&self, namespace: &str, hostname: &str) -> Option<&Arc<Workload>> {

@@ -14,6 +14,7 @@ use crate::index::statuses::Origin;
 use crate::input::istio::mesh_config::defaults::MeshDefaults;
 use crate::input::istio::mesh_config::service_scope::ServiceScope;
 use crate::input::istio::mesh_config::{self, MeshConfig, field};
+use crate::installation::EgressMode;
 use crate::object::{NamespacedName, Problem};
 
 /// The ConfigMaps that may hold the mesh configuration, and the one that does.
@@ -27,6 +28,8 @@ pub(crate) struct MeshConfigs {
     startup: Option<MeshConfig>,
     config: Value<MeshConfig>,
     defaults: Value<MeshDefaults>,
+    /// Every pod reads this key, so it is apart from the others.
+    is_registry_only: Value<bool>,
     /// The ConfigMap that gets the problems: the active one, or else the one that was deleted last.
     source: Value<String>,
 }
@@ -47,6 +50,10 @@ impl MeshConfigs {
 
     pub(crate) fn defaults(&self) -> &MeshDefaults {
         self.defaults.get()
+    }
+
+    pub(crate) fn is_registry_only(&self) -> bool {
+        *self.is_registry_only.get()
     }
 
     /// Why the ConfigMap that takes precedence is invalid.
@@ -90,6 +97,8 @@ impl MeshConfigs {
         let mut reported_later = Vec::new();
         let defaults = MeshDefaults::new(&config.settings, &mut reported_later);
         self.defaults.set(defaults, work);
+        self.is_registry_only
+            .set(config.settings.is_registry_only, work);
         self.config.set(config, work);
         self.source.set(source, work);
     }
@@ -268,6 +277,13 @@ fn inactive_keys(state: &State) -> Vec<Problem> {
             "caCertificates",
             "has no effect unless ISTIO_MULTIROOT_MESH is true, as in Istio",
         );
+    }
+
+    if current.is_registry_only && startup.installation.egress.mode != EgressMode::Deny {
+        let reason = "REGISTRY_ONLY only audits. To enforce it, set the chart's egress.mode=deny, and list the namespaces whose \
+                      ServiceEntries count in egress.serviceEntryNamespaces; or label namespaces culvert.io/egress=deny";
+        let problem = Problem::new(field("outboundTrafficPolicy"), reason);
+        problems.push(problem.of_kind(kinds::ProblemKind::NoEffect));
     }
     problems
 }

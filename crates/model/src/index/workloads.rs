@@ -3,6 +3,7 @@
 
 pub(crate) mod addresses;
 pub(crate) mod binding;
+mod egress;
 mod exclusions;
 pub(crate) mod gateway;
 pub(crate) mod hosts;
@@ -32,5 +33,6 @@ area! {
         workload_entries: workload_entry::WorkloadEntries,
         gateways: gateway::Gateways,
         network_policies: network_policy::NetworkPolicies,
+        cilium_policies: network_policy::cilium::CiliumPolicies,
     }
 }

@@ -63,6 +63,7 @@ pub(crate) fn example_index_with(
         installation: Installation {
             linkerd: text.starts_with("# linkerd: on").then(Default::default),
             cidr_groups: text.starts_with("# cidr groups: on"),
+            enforces_cilium_policy: text.contains("\n# Cilium's policies: on"),
             ..Installation::new("istio-system".into(), &[])
         },
         config: Default::default(),

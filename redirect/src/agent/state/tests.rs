@@ -55,6 +55,7 @@ fn state(sandboxes: &[Sandbox]) -> AgentState {
         dns: Dns::Untouched,
         syns: Syns::Passed,
         exclusion_namespaces: Vec::new(),
+        denies_egress: false,
         probe_sources: ProbeSources::default(),
         probe_key: None,
         release_deadline: Duration::from_secs(300),
@@ -548,6 +549,28 @@ fn a_started_mesh_pod_counts_as_uncaptured_until_it_has_rules_and_ztunnel_serves
     state.namespace_applied("shop", labels("ambient"), Annotations::default());
     state.sandbox_torn_down("a");
     assert_eq!(state.uncaptured_pods(), 0, "stopped");
+}
+
+#[test]
+fn under_the_meshs_deny_only_a_listed_namespace_skips_outbound_ports() {
+    let mut state = state(&[]);
+    state.options.enrolment.linkerd = LinkerdAnnotations::Skip;
+    state.namespace_applied("shop", labels("ambient"), Annotations::default());
+    let annotation = ("config.linkerd.io/skip-outbound-ports".into(), "443".into());
+    state.pod_applied(Pod {
+        annotations: [annotation].into(),
+        ..pod("u")
+    });
+    let skips = |state: &AgentState| match state.desired("u") {
+        DesiredState::Captured(options) => !options.skipped.outbound_ports.is_empty(),
+        other => panic!("{other:?}"),
+    };
+
+    assert!(skips(&state));
+    state.options.denies_egress = true;
+    assert!(!skips(&state));
+    state.options.exclusion_namespaces = vec!["shop".to_owned()];
+    assert!(skips(&state));
 }
 
 #[test]

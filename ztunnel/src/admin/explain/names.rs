@@ -133,14 +133,18 @@ pub(super) fn destination(
     Ok(SocketAddr::new(*ip, port_of(None)?))
 }
 
+/// The destination's name and port, if it may be a host outside the cluster.
+pub(super) fn outside_name(query: ExplainQuery<'_>) -> Option<(String, u16)> {
+    let host = query.destination.trim_end_matches('.').to_ascii_lowercase();
+    let is_service = host.split('.').nth(2) == Some("svc");
+    (host.contains('.') && !host.contains('/') && !is_service).then_some((host, query.port?))
+}
+
 /// Finds a service by FQDN, by `name.namespace[.svc]`, or by `name` in the client's namespace.
 fn service(ctx: ExplainContext<'_>, text: &str, source: &Workload) -> Option<Arc<Service>> {
     let text = text.trim_end_matches('.').to_ascii_lowercase();
     let client = Some(&*source.namespace);
-    let wildcards = text
-        .match_indices('.')
-        .map(|(dot, _)| format!("*{}", &text[dot..]));
-    let mut hosts = std::iter::once(text.clone()).chain(wildcards);
+    let mut hosts = mesh::egress::matching_hosts(&text);
     if let Some(found) = hosts.find_map(|host| ctx.store.service_by_host(&host, client)) {
         return Some(found.clone());
     }

@@ -2,6 +2,7 @@
 //! Traces the path of a connection hop by hop, up to the first hop that denies it.
 
 mod departure;
+mod egress;
 mod network_policies;
 mod udp;
 
@@ -12,7 +13,7 @@ use admin_api::cause::Code;
 use admin_api::ztunnel::{Explanation, Hop, HopTarget, PolicyVerdict, Transport};
 use mesh::balance::{self, PortRule};
 use mesh::service::Mode;
-use mesh::workload::TunnelProtocol;
+use mesh::workload::{EgressMode, TunnelProtocol};
 use mesh::{PickContext, Service, Upstream, Workload};
 use network_policy::Protocol;
 use rand::SeedableRng as _;
@@ -29,7 +30,7 @@ pub(super) const NO_POLICIES_EXCLUDED: &str =
     "no mesh policy applies: the destination's annotations exclude this connection from capture";
 
 /// Stands for the address of a host name, as in an unresolved route.
-const UNRESOLVED_IP: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
+pub(super) const UNRESOLVED_IP: IpAddr = IpAddr::V4(Ipv4Addr::UNSPECIFIED);
 
 /// Whether the workload's connections are captured.
 pub(super) fn is_in_mesh(workload: &Workload) -> bool {
@@ -46,12 +47,14 @@ pub(super) fn trace(
     ctx: ExplainContext<'_>,
     source: &Arc<Workload>,
     destination: SocketAddr,
+    outside_host: Option<&str>,
     protocol: Protocol,
 ) -> Explanation {
     let tracer = PathTracer {
         ctx,
         source,
         destination,
+        outside_host,
         protocol,
         seed: 0,
     };
@@ -66,7 +69,10 @@ pub(super) fn trace(
         source: summarize(ctx, source),
         source_ip: Some(tracer.source_ip()),
         service: addressed.map(|service| service.key().to_string()),
-        destination: destination.to_string(),
+        destination: match outside_host {
+            Some(host) => format!("{host}:{}", destination.port()),
+            None => destination.to_string(),
+        },
         protocol: (protocol == Protocol::Udp).then(|| "udp".to_owned()),
         allowed: route_error.is_none() && denied.is_none(),
         reason: route_error
@@ -74,7 +80,7 @@ pub(super) fn trace(
             .or(deciding)
             .unwrap_or_default(),
         hops,
-        notes: tracer.exclusion_notes(),
+        notes: tracer.notes(),
         departure: Some(departure::report(tracer, addressed)),
     }
 }
@@ -86,12 +92,18 @@ struct PathTracer<'a> {
     ctx: ExplainContext<'a>,
     source: &'a Arc<Workload>,
     destination: SocketAddr,
+    /// The name that `destination` stands for, if the mesh has no address for it.
+    outside_host: Option<&'a str>,
     protocol: Protocol,
 }
 
 impl PathTracer<'_> {
     /// Appends the hops. On an error, `hops` has those that the connection passes first.
     fn trace(&self, addressed: Option<&Arc<Service>>, hops: &mut Vec<Hop>) -> Result<(), Refusal> {
+        if let Some(denial) = egress::violation(self).filter(|it| it.mode == EgressMode::Deny) {
+            return Err(Refusal::new(Code::EgressDenied, denial));
+        }
+
         if self.protocol == Protocol::Udp {
             hops.push(self.udp_hop()?);
         } else if self.is_captured() {
@@ -99,7 +111,16 @@ impl PathTracer<'_> {
         } else {
             hops.push(self.uncaptured_hop(addressed)?);
         }
+        if let Some((hop, host)) = hops.last_mut().zip(self.outside_host) {
+            show_host(hop, host);
+        }
         Ok(())
+    }
+
+    fn notes(&self) -> Vec<String> {
+        let mut notes = self.exclusion_notes();
+        notes.extend(egress::note(self));
+        notes
     }
 
     /// Whether the connection passes the client's ztunnel.

@@ -112,6 +112,7 @@ fn run_explain(
         network: "",
         proxy_ports: ProxyPorts::new(Socks5::Off),
         now: Instant::now(),
+        resolved_names: &|_, _| Vec::new(),
     };
     let query = ExplainQuery {
         source,

@@ -375,3 +375,27 @@ fn updates_and_zone_transfers_are_for_the_zones_server() {
         assert_eq!(is_for_zone_server(&message), expected, "{name}");
     }
 }
+
+#[test]
+fn aliases_are_read_through_compression_pointers() {
+    let name = |text| Name::new_unchecked(text);
+    let mut packet = Packet::new_reply(1);
+    for (owner, target) in [
+        ("db.example.com", "A.example.com"),
+        ("A.example.com", "b.example.com"),
+    ] {
+        let alias = simple_dns::rdata::RData::CNAME(name(target).into());
+        let record = simple_dns::ResourceRecord::new(name(owner), CLASS::IN, 5, alias);
+        packet.answers.push(record);
+    }
+    let mut response = packet.build_bytes_vec_compressed().unwrap();
+    assert_eq!(
+        Vec::from_iter(aliases_in(&response)),
+        ["a.example.com", "b.example.com"]
+    );
+
+    // The last name ends in a pointer, which now points to itself.
+    let last = response.len() - 2;
+    response[last + 1] = u8::try_from(last).unwrap();
+    assert_eq!(Vec::from_iter(aliases_in(&response)), ["a.example.com"]);
+}

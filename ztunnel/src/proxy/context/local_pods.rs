@@ -28,15 +28,17 @@ impl LocalPods {
         namespace.insert(Arc::clone(&pod.info.name), Arc::downgrade(pod));
     }
 
+    /// The proxy of the pod that has the workload's name.
+    pub(crate) fn named_like(&self, workload: &Workload) -> Option<Arc<PodContext>> {
+        let pods = self.0.read();
+        pods.get(&workload.namespace)?
+            .get(&*workload.name)?
+            .upgrade()
+    }
+
     /// The proxy of exactly this workload at this address, if it is served here and accepts connections.
     pub(crate) fn find(&self, workload: &Workload, address: IpAddr) -> Option<Arc<PodContext>> {
-        let found = {
-            let pods = self.0.read();
-            pods.get(&workload.namespace)?
-                .get(&*workload.name)?
-                .upgrade()
-        };
-        let pod = found.filter(|pod| pod.is_accepting())?;
+        let pod = self.named_like(workload).filter(|pod| pod.is_accepting())?;
         let bound = pod.try_workload_for_address(address).ok()?;
         (bound.uid == workload.uid).then_some(pod)
     }

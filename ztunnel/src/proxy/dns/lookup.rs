@@ -163,6 +163,7 @@ impl DnsProxy {
         let cache = server.is_none().then_some(cache);
         let cached = cache.and_then(|cache| cache.lock().get(&query, transport, Instant::now()));
         if let Some(response) = cached {
+            self.resolver.record_name(&pod.names, &query, &response);
             let source = ResponseSource::Cache;
             return Some(self.finish_forwarded(pod, &query, response, scope, source));
         }
@@ -177,7 +178,22 @@ impl DnsProxy {
                 .lock()
                 .insert(&query, transport, &response, Instant::now());
         }
+        if server.is_none_or(|server| self.is_trusted(pod, server)) {
+            self.resolver.record_name(&pod.names, &query, &response);
+        }
         Some(self.finish_forwarded(pod, &query, response, scope, ResponseSource::Upstream))
+    }
+
+    /// Whether an addressed server is one of the node's, at an address that no ServiceEntry can claim. Any other could map an
+    /// allowed name to any address.
+    fn is_trusted(&self, pod: &PodContext, server: SocketAddr) -> bool {
+        let network = &pod.shared.settings.network;
+        let owner = pod
+            .shared
+            .mesh
+            .read()
+            .kubernetes_owner(network, server.ip());
+        owner.is_some() && self.resolver.upstreams.contains(server)
     }
 
     /// The server that the pod addressed, unless it is this proxy itself, or one of the node's upstreams that needs no tunnel.
@@ -207,15 +223,6 @@ impl DnsProxy {
         let answers = usize::from(message::answer_count(&response));
         self.telemetry
             .record_response(&pod.info, query, rcode, answers, source);
-        if answers > 0
-            && let Some((family, host)) = query.family().zip(query.host())
-        {
-            let addresses = message::addresses_in(&response, family);
-            pod.shared
-                .recorder
-                .external_hosts
-                .resolved(&pod.info.namespace, &host, &addresses);
-        }
         response
     }
 

@@ -18,6 +18,7 @@ use std::time::Duration;
 
 use mesh::Endpoint;
 use mesh::failover::{self, FailureDomain, REMOTE_TIMEOUT};
+use network_policy::Protocol;
 use tokio::time::{Instant, timeout, timeout_at};
 use tracing::debug;
 
@@ -28,7 +29,9 @@ use crate::endpoints::EndpointGuard;
 use crate::failure::{Failure, ResponseFlag};
 use crate::proxy::connections::TrackedConnection;
 use crate::proxy::context::CONNECT_TIMEOUT;
+use crate::proxy::egress::{self, OutsideCall};
 use crate::proxy::network_policies::{CheckedFlow, denied};
+use crate::telemetry::external_hosts::{Callee, Outcome};
 use crate::telemetry::{ConnectionInfo, ConnectionRecord};
 
 /// Maximum number of endpoints that one connection tries.
@@ -76,9 +79,17 @@ impl<'a> ConnectAttempts<'a> {
         mut hop: Hop,
         tracked: &TrackedConnection,
     ) -> (ConnectionRecord, Result<ConnectedUpstream, Failure>) {
+        let mut outside = None;
         let outcome = loop {
             if hop.is_peer_known() {
                 self.update_record(hop.connection_info(self.ctx, None));
+            }
+            match egress::admit(self.ctx.pod, self.ctx.source, &hop.view(self.ctx)).await {
+                Ok(call) => outside = call,
+                Err(failure) => break Err(failure),
+            }
+            if let Some(denial) = outside.as_ref().and_then(OutsideCall::denial) {
+                break Err(Failure::Egress(Box::new(denial.clone())));
             }
             if let Some(flow) = hop.flow.take()
                 && let Err(denial) =
@@ -103,6 +114,16 @@ impl<'a> ConnectAttempts<'a> {
             tracked.set_hop(next.view(ctx));
             hop = next;
         };
+        if let Some(call) = outside {
+            let callee = Callee::new(self.ctx.source, &call.destination, Protocol::Tcp);
+            let outcome = Outcome {
+                has_failed: outcome.is_err(),
+                violation: call.violation.map(|violation| violation.mode),
+            };
+            let hosts = &self.ctx.pod.shared.recorder.external_hosts;
+            hosts.record(callee, outcome);
+        }
+
         let (verified_peer, outcome) = match outcome {
             Ok((established, guard)) => {
                 let upstream = established.upstream;

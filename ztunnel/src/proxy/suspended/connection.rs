@@ -101,7 +101,7 @@ struct FlowState {
 
 impl FlowState {
     fn parse(self, attrs: Option<&InboundAttributes>) -> Result<CheckedFlow, InvalidState> {
-        let end = |ip| network_policy::Endpoint { ip, pod: None };
+        let end = network_policy::Endpoint::unknown;
         let destination: SocketAddr = parse(&self.destination, "destination of the flow")?;
         let flow = network_policy::Flow {
             source: end(parse(&self.source_ip, "source of the flow")?),

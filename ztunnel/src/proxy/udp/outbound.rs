@@ -29,6 +29,7 @@ use crate::proxy::outbound::{PodDialer, labels};
 use crate::route::RouteError;
 use crate::route::required_keys::RequiredKeys;
 use crate::route::udp::{ANY_PORT, UdpInput, UdpRoute};
+use crate::telemetry::external_hosts::{Callee, Outcome};
 use crate::telemetry::{
     ConnectionInfo, ConnectionLabels, ConnectionRecord, PeerLabels, Reporter, Security,
 };
@@ -149,6 +150,18 @@ impl<'a> OutboundFlow<'a> {
             verdict: None,
             direct_to: None,
         };
+        if route.workload.is_none() && route.service.is_none() {
+            let name = pod.names.of(remote.ip()).into_iter().next();
+            let destination = mesh::egress::Outside {
+                host: name.unwrap_or_else(|| remote.ip().to_string()),
+                port: remote.port(),
+                listed_by: Vec::new(),
+                listed_by_other_name: Vec::new(),
+            };
+            let callee = Callee::new(&self.source, &destination, Protocol::Udp);
+            let hosts = &pod.shared.recorder.external_hosts;
+            hosts.record(callee, Outcome::default());
+        }
         (
             pod.shared.recorder.open(pod.home, info),
             pod.connections

@@ -12,7 +12,7 @@ use crate::index::state::State;
 use crate::input::kubernetes::pod::{Pod, PodPhase, Tunnel};
 use crate::object::{NamespacedName, Problem};
 
-fn are_allowed(state: &State, pod: &NamespacedName) -> bool {
+pub(super) fn are_allowed(state: &State, pod: &NamespacedName) -> bool {
     let listed = &state.settings.startup.installation.exclusion_namespaces;
     listed.iter().any(|namespace| **namespace == *pod.namespace)
 }

@@ -7,7 +7,7 @@ use kinds::linkerd::annotations::Annotations;
 use kinds::{Kind, ObjectKey};
 
 use super::binding::check_waypoint_label;
-use super::opt_in_labels;
+use super::{egress, opt_in_labels};
 use crate::index::engine::{Table, Value};
 use crate::index::findings::Findings;
 use crate::index::state::{Change, Component, State};
@@ -98,6 +98,7 @@ impl Component for Namespaces {
             let object = ObjectKey::cluster_scoped(Kind::Namespace, &**name);
             check_waypoint_label(state, &object, &WaypointChoice::Unset, findings);
             opt_in_labels::check(|| object.clone(), &self.get(name).labels, findings);
+            egress::check_namespace(state, &object, &self.get(name).labels, findings);
         }
     }
 }

@@ -150,6 +150,7 @@ impl Component for Pods {
                 check_waypoint_label(state, &name.key(Kind::Pod), &choice, findings);
             }
             super::exclusions::check(state, name, pod, findings);
+            super::egress::check_pod(state, name, pod, findings);
             super::opt_in_labels::check(|| name.key(Kind::Pod), &pod.labels, findings);
             if let Some(obstacle) = pod.udp_obstacle
                 && pod.phase == PodPhase::Active
@@ -202,6 +203,7 @@ impl Derivation for PodResource {
         message.udp_tunnel = pod.captures_udp;
         message.draining = pod.is_draining;
         message.exclusions = super::exclusions::in_effect(state, &self.0, pod);
+        message.egress = super::egress::in_effect(state, &self.0, pod);
         derived.resources = vec![Resource::workload(message)];
         derived.stored = stored;
         if admission == Admission::Refused {

@@ -77,6 +77,6 @@ fn depart(
         .as_ref()
         .and_then(|server| other_cluster(server, ctx.cluster));
     let mut decision = Decision::allowing("").followed_by(call);
-    decision.notes.extend(tracer.exclusion_notes());
+    decision.notes.extend(tracer.notes());
     (decision, server)
 }

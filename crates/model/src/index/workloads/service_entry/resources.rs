@@ -21,6 +21,7 @@ use crate::index::routes::waypoint::{WaypointService, waypoint_resources};
 use crate::index::state::State;
 use crate::index::workloads::addresses::{Claimant, older_endpoint, resolve_vips};
 use crate::index::workloads::binding::{bind_service, bind_workload, instance_of};
+use crate::index::workloads::egress;
 use crate::index::workloads::hosts::{
     canonical, entry_visibility, foreign_alias, host_conflict, host_visibility, owned_hosts,
 };
@@ -125,7 +126,8 @@ impl Derivation for EntryResources {
             entry.ingress.or(namespace.ingress),
             DestinationKind::Service,
         ));
-        conditions.extend(waypoint_missing(entry, &binding));
+        let mode = egress::mode_in(state, &name.namespace);
+        conditions.extend(waypoint_missing(entry, &binding, mode));
         if state.mesh_config().visibility.is_some() {
             conditions.extend(visibility_applied(visibility));
         }

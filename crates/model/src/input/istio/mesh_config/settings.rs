@@ -42,6 +42,8 @@ pub struct Settings {
     /// `defaultConfig.terminationDrainDuration`, for ingress gateways.
     pub(crate) drain_millis: Option<u32>,
     pub ingress: IngressSettings,
+    /// Whether `outboundTrafficPolicy` has the mode `REGISTRY_ONLY`.
+    pub(crate) is_registry_only: bool,
     /// The certificates of `caCertificates`, as PEM.
     pub extra_roots: String,
     /// A Culvert extension: which identities ztunnel treats as the source of a connection from a waypoint.
@@ -63,6 +65,21 @@ pub(crate) struct DefaultProviders {
     pub metrics: Vec<String>,
     /// For access logs.
     pub access_logging: Vec<String>,
+}
+
+/// `outboundTrafficPolicy`.
+#[derive(Default, Deserialize)]
+#[serde(default, deny_unknown_fields)]
+struct OutboundTrafficPolicy {
+    mode: OutboundMode,
+}
+
+#[derive(PartialEq, Default, Deserialize)]
+#[serde(rename_all = "SCREAMING_SNAKE_CASE")]
+enum OutboundMode {
+    RegistryOnly,
+    #[default]
+    AllowAny,
 }
 
 /// `sourceBehindWaypoint`.
@@ -139,7 +156,9 @@ pub(super) fn parse(top: Keys, proxy: Keys) -> Settings {
         "/dev/stdout" => Ok(()),
         _ => Err("waypoints log only to /dev/stdout".to_owned()),
     });
+    let outbound: OutboundTrafficPolicy = reader.take("outboundTrafficPolicy").unwrap_or_default();
     let mut settings = Settings {
+        is_registry_only: outbound.mode == OutboundMode::RegistryOnly,
         trust_domain,
         root_namespace,
         default_providers: reader.take("defaultProviders").unwrap_or_default(),
@@ -257,7 +276,6 @@ fn is_builtin_behaviour(key: &str, value: &Value) -> bool {
     let builtin = match key {
         "enableAutoMtls" | "enablePrometheusMerge" | "enableTracing" => json!(true),
         "enableEnvoyAccessLogService" => json!(false),
-        "outboundTrafficPolicy" => json!({"mode": "ALLOW_ANY"}),
         "defaultServiceExportTo"
         | "defaultVirtualServiceExportTo"
         | "defaultDestinationRuleExportTo" => json!(["*"]),

@@ -4,17 +4,24 @@
 use super::{ConnectStrategy, ServiceEntry, is_wildcard};
 use crate::input::istio::mesh_config::Visibility;
 use crate::input::waypoint::binding::Binding;
+use crate::installation::EgressMode;
 use crate::status::{Condition, VISIBILITY_APPLIED, Verdict, WAYPOINT_MISSING, condition};
 
-/// The `WaypointMissing` condition: set if a ServiceEntry uses a feature that needs a waypoint and has none.
-pub(crate) fn waypoint_missing(entry: &ServiceEntry, binding: &Binding) -> Option<Condition> {
+/// The `WaypointMissing` condition: set if a ServiceEntry uses a feature that needs a waypoint and has none. Under an egress
+/// mode, a wildcard host needs none.
+pub(crate) fn waypoint_missing(
+    entry: &ServiceEntry,
+    binding: &Binding,
+    egress: EgressMode,
+) -> Option<Condition> {
     if matches!(binding, Binding::Bound { .. }) {
         return None;
     }
-    let (reason, message) = if entry.hosts.iter().any(|host| is_wildcard(host)) {
+    let has_wildcard = entry.hosts.iter().any(|host| is_wildcard(host));
+    let (reason, message) = if has_wildcard && egress == EgressMode::Allow {
         (
             "NoWaypointForWildcardService",
-            "a wildcard host has no effect until the entry is bound to a waypoint",
+            "a wildcard host has no effect until the entry is bound to a waypoint, or a client has an egress mode",
         )
     } else if entry.connect_strategy == ConnectStrategy::Race {
         (

@@ -1,0 +1,63 @@
+// SPDX-License-Identifier: Apache-2.0
+//! What the source's egress modes decide of an explained connection.
+
+use mesh::egress::{Call, NextHop, Outside, Violation};
+use mesh::workload::EgressMode;
+use network_policy::Protocol;
+
+use super::PathTracer;
+use crate::route::Route;
+
+pub(super) fn violation(tracer: &PathTracer<'_>) -> Option<Violation> {
+    let policy = tracer.source.egress.as_ref()?;
+    policy.check(&tracer.source.namespace, &outside(tracer)?)
+}
+
+/// What the modes decide of an outside call that they let pass.
+pub(super) fn note(tracer: &PathTracer<'_>) -> Option<String> {
+    let policy = tracer.source.egress.as_ref()?;
+    let outside = outside(tracer)?;
+    match policy.check(&tracer.source.namespace, &outside) {
+        Some(violation) => (violation.mode == EgressMode::Audit).then(|| violation.to_string()),
+        None => Some(format!(
+            "the egress mode allows {} port {}",
+            outside.host, outside.port
+        )),
+    }
+}
+
+fn outside(tracer: &PathTracer<'_>) -> Option<Outside> {
+    let PathTracer { ctx, source, .. } = tracer;
+    if tracer.protocol != Protocol::Tcp || !tracer.is_captured() {
+        return None;
+    }
+
+    let call = Call {
+        original: tracer.destination,
+        next_hop: next_hop(&tracer.route())?,
+    };
+    let names = || match tracer.outside_host {
+        Some(host) => vec![host.to_owned()],
+        None => (ctx.resolved_names)(source, call.original.ip()),
+    };
+    call.outside(ctx.store, source, names)
+}
+
+/// `None` if the route ends in the mesh, or nowhere.
+fn next_hop(route: &Route) -> Option<NextHop> {
+    match route {
+        Route::Passthrough { destination } => Some(NextHop::Plain(*destination)),
+        Route::Direct {
+            destination,
+            workload,
+            ..
+        } => {
+            let is_plain = workload.sidecar_for(destination.port()).is_none();
+            is_plain.then_some(NextHop::Plain(*destination))
+        }
+        // The endpoint on another network may be a waypoint.
+        Route::Waypoint { .. } | Route::Gateway { .. } => Some(NextHop::Waypoint),
+        Route::Unresolved(unresolved) => next_hop(unresolved.route()),
+        Route::Hbone { .. } | Route::Rejected { .. } => None,
+    }
+}
