@@ -19,6 +19,7 @@ pub(crate) mod ipam;
 pub(crate) mod log_level;
 pub(crate) mod migrate;
 pub(crate) mod network_policies;
+pub(crate) mod policy;
 pub(crate) mod proxy_config;
 mod proxy_name;
 pub(crate) mod proxy_status;

@@ -140,6 +140,9 @@ enum Command {
         after_help = "Examples:\n  ambient waypoint apply --namespace shop --enroll-namespace --wait\n  ambient waypoint status --all-namespaces\n  ambient waypoint delete waypoint --namespace shop"
     )]
     Waypoint(waypoint::Action),
+    /// Writes the policies that allow observed traffic
+    #[command(subcommand)]
+    Policy(commands::policy::Action),
     /// Prepares a CNI that enforces NetworkPolicy for the mesh
     #[command(
         subcommand,
@@ -196,6 +199,7 @@ fn main() -> ExitCode {
         Command::Check(arguments) => check::run(&arguments),
         Command::Analyze(arguments) => analyze::run(&arguments),
         Command::Waypoint(action) => waypoint::run(action),
+        Command::Policy(action) => commands::policy::run(action),
         Command::NetworkPolicy(action) => commands::network_policies::run(&action),
         Command::Cluster(action) => commands::cluster::run(&action),
         Command::Ipam(action) => commands::ipam::run(&action),

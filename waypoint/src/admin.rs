@@ -12,6 +12,7 @@ use admin_api::waypoint::{CertificateDetails, State};
 use identity::CertificateState;
 use l7_proxy::endpoints::EjectedEndpoint;
 use l7_proxy::proxy::Proxy;
+use l7_proxy::request_history::observed::Observer;
 use l7_rules::authz::jwt::JwtRule;
 use l7_rules::route::Service;
 use ops::admin::{AdminResponse, Routes, json};
@@ -34,6 +35,7 @@ const INDEX: &str = "<!DOCTYPE html><title>waypoint</title><ul>\
 <li><a href=\"/debug/explain?service=NAMESPACE/HOST&port=PORT&source=SPIFFE&method=GET&path=/\">debug/explain</a>: how a request would be authorized and routed\
 <li><a href=\"/debug/dry-run\">debug/dry-run</a>: effect of dry-run policies on recent traffic; \
 POST evaluates a submitted policy\
+<li><a href=\"/debug/traffic?namespace=NAMESPACE\">debug/traffic</a>: the recent calls of a namespace\
 <li><a href=\"/debug/drain\">debug/drain</a>: drain status and open connections\
 <li>POST /logging?level=...: log level\
 <li>POST /quitquitquit: graceful shutdown</ul>\n";
@@ -53,7 +55,8 @@ pub(crate) fn routes(
         for_requests,
         for_dry_run,
         for_explain,
-    ] = [proxy; 6].map(Arc::clone);
+        for_traffic,
+    ] = [proxy; 7].map(Arc::clone);
     let open = move || OpenConnections {
         total: for_drain.connections.count(),
         by_pod: None,
@@ -63,6 +66,15 @@ pub(crate) fn routes(
         gateway: gateway.clone(),
         east_west: east_west.clone(),
     });
+    let observe = move |namespace: &str| {
+        let observer = Observer {
+            local: &for_traffic.local,
+            state: &for_traffic.state,
+            history: &for_traffic.history,
+            connections: &for_traffic.connections,
+        };
+        observer.observe(namespace)
+    };
     let plugins = Arc::clone(plugins);
     let effective_config = config.effective.clone();
     proxy_core::admin::routes(INDEX, logs, shutdown, config.drain_deadline, open)
@@ -85,6 +97,7 @@ pub(crate) fn routes(
         .any("/debug/dry-run", move |request| {
             dry_run::handle(&for_dry_run, &request)
         })
+        .get("/debug/traffic", proxy_core::observed::page(observe))
         .any_async("/debug/explain", move |request| {
             Arc::clone(&explainer).respond(request)
         })

@@ -2,7 +2,7 @@
 //! Admin API (port 15000, loopback only): config dump, log level, profiling and shutdown.
 //!
 //! Paths and responses match Istio's ztunnel. `/debug/cluster_paths`, `/debug/connections`, `/debug/drain`, `/debug/dry-run`,
-//! `/debug/explain` and `/debug/external` are Culvert additions.
+//! `/debug/explain`, `/debug/external` and `/debug/traffic` are Culvert additions.
 
 mod cluster_paths;
 mod dry_run;
@@ -12,6 +12,7 @@ mod explain_page;
 mod heap;
 mod profile;
 pub(crate) mod servers;
+mod traffic;
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -41,6 +42,7 @@ const INDEX: &str = "<!DOCTYPE html><title>ztunnel</title><ul>\
 ?event= (opened, closed, denied, failed), direction=, resource=, from=, to=, limit=, seconds=, max_rps=, follow=true\
 <li><a href=\"/debug/cluster_paths\">debug/cluster_paths</a>: whether this node reaches the linked clusters\
 <li><a href=\"/debug/external\">debug/external</a>: the hosts outside the mesh that pods call\
+<li><a href=\"/debug/traffic?namespace=NAMESPACE\">debug/traffic</a>: the recent calls of a namespace\
 <li><a href=\"/debug/drain\">debug/drain</a>: drain status and open connections\
 <li><a href=\"/debug/explain?source=NAMESPACE/POD&destination=SERVICE&port=PORT\">debug/explain</a>: route and policy decision for a connection\
 <li><a href=\"/debug/dry-run\">debug/dry-run</a>: effect of dry-run policies on recent connections; \
@@ -95,6 +97,10 @@ pub(crate) fn routes(state: AdminState, logs: Logs, shutdown: Shutdown) -> Route
         .any("/debug/dry-run", move |request| {
             dry_run::page(&dry_run_proxies, &request)
         })
+        .get(
+            "/debug/traffic",
+            proxy_core::observed::page(move |namespace| traffic::observe(&observed, namespace)),
+        )
         .get("/debug/external", move |_| {
             // The metrics name the host of a ServiceEntry.
             let mut hosts = recorder.external_hosts.list();

@@ -60,7 +60,7 @@ responses!("waypoint": waypoint::State, explain::Decision, dry_run::Report<dry_r
 responses!("istiod-lite": istiod::Problems, istiod::BlockingPolicies, istiod::Linkerd, istiod::Streams, CaReport, GatewayResources);
 responses!("istiod-lite": Vec<ClusterStatus>, Probe, dry_run::Translation<Value, Value>);
 responses!("ztunnel": Vec<ztunnel::ExternalHost>);
-responses!("the proxy": explain::Report);
+responses!("the proxy": explain::Report, admin_api::observed::Traffic);
 responses!("redirect": preflight::Report, test_app::CallResult);
 responses!("ipam": ipam::Health<PoolUsage>);
 

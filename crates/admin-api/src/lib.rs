@@ -8,6 +8,7 @@
 //! | [`cause`] | why a call is allowed, refused or fails |
 //! | [`explain`] | what one proxy would do with a call |
 //! | [`dry_run`], [`tap`] | policy dry runs and live events of both proxies |
+//! | [`observed`] | the recent calls of a namespace, from both proxies |
 //! | [`test_app`] | the pods of the connectivity test |
 //! | [`istiod`] | the control plane's debug pages |
 //! | [`preflight`], [`ipam`] | the node agent's preflight report, and the IPAM agent's `/healthz` |
@@ -27,6 +28,7 @@ mod hop;
 pub mod ipam;
 pub mod istiod;
 pub mod mesh;
+pub mod observed;
 mod open;
 pub mod preflight;
 pub mod tap;

@@ -1,11 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
-//! History of recent requests and connections per service, for policy dry runs ([`dry_run`]).
+//! History of recent requests and connections per service, for policy dry runs ([`dry_run`]) and generated policies ([`observed`]).
 //!
 //! It stores the client's identity and addresses, the port, and either the method, authority and path (HTTP) or the
 //! SNI, if it was inspected (TCP). Headers and JWTs are not stored, so conditions on them are undecidable. Recording
 //! never blocks a request: if the lock is contended or the request is too long, it is only counted as missed.
 
 pub mod dry_run;
+pub mod observed;
 
 use std::collections::HashMap;
 use std::net::IpAddr;

@@ -33,6 +33,7 @@ pub mod fallback_dial;
 pub mod host_cache;
 pub mod log_throttle;
 pub mod network_policies;
+pub mod observed;
 pub mod proxy_protocol;
 pub mod relay;
 mod roots;

@@ -44,10 +44,11 @@ const ONE_CLUSTER: [&str; 12] = [
 const OPT_IN: [&str; 2] = ["guides/network-policy.md", "guides/udp.md"];
 /// These mostly wait, so they run beside [`ONE_CLUSTER`], in the lab of [`OPT_IN`]. They come first there, because
 /// a restart of the control plane would delay the rotation of the root.
-const SET_UP: [&str; 3] = [
+const SET_UP: [&str; 4] = [
     "guides/certificates.md",
     "quickstart.md",
     "guides/waypoints.md",
+    "guides/default-deny.md",
 ];
 /// Its command is [`USE_SAMPLE_PODS`].
 const SAMPLE_PODS: &str = "guides/README.md";
@@ -78,15 +79,22 @@ struct HostStep {
     script: &'static str,
 }
 
-const HOST_STEPS: [HostStep; 6] = [
-    HostStep {
-        page: "guides/egress-and-dns.md",
-        before: "host-api.lab.example",
-        script: r#"
+const START_OUTSIDE_SERVERS: &str = r#"
 openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=external -keyout external.pem -out external.pem
 for port in 443 8443; do
   e2e --lab "$LAB" exec resolver -- openssl s_server -quiet -www -accept $port -cert external.pem &
-done"#,
+done"#;
+
+const HOST_STEPS: [HostStep; 7] = [
+    HostStep {
+        page: "guides/egress-and-dns.md",
+        before: "host-api.lab.example",
+        script: START_OUTSIDE_SERVERS,
+    },
+    HostStep {
+        page: "guides/default-deny.md",
+        before: "deploy/samples/store.yaml",
+        script: START_OUTSIDE_SERVERS,
     },
     HostStep {
         page: "guides/virtual-machines.md",

@@ -68,6 +68,11 @@ impl ConnectionTracker {
         denied.map(|(stop, reason)| stop.stop(reason)).count()
     }
 
+    pub(crate) fn open(&self) -> Vec<ConnectionAttrs> {
+        let open = self.open.lock();
+        open.values().map(|open| open.attrs.clone()).collect()
+    }
+
     pub fn count(&self) -> usize {
         self.open.lock().len()
     }

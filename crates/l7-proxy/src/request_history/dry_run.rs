@@ -162,7 +162,7 @@ fn add_access<'p>(
 }
 
 impl AccessRecord {
-    fn with_context<T>(
+    pub(super) fn with_context<T>(
         &self,
         assumption: Assumption,
         trust_domains: &[Box<str>],

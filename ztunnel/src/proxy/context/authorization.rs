@@ -111,6 +111,13 @@ impl PodContext {
         recent.record(current_minute(), attrs, is_match, || attrs.clone());
     }
 
+    /// The kinds of connection in its history, and how many connections that had no room for.
+    pub(crate) fn recent_connections(&self) -> (Vec<InboundAttributes>, u32) {
+        let (recent, minute) = (self.recent.lock(), current_minute());
+        let entries = recent.entries(minute).map(|(attrs, _)| attrs.clone());
+        (entries.collect(), recent.evicted(minute))
+    }
+
     /// Adds to `report` how each candidate policy that applies to this pod would affect its recent connections if
     /// enforced. Does nothing if the pod's workload is unknown.
     pub(crate) fn dry_run(&self, candidates: &DryRunCandidates, report: &mut DryRunReport) {
