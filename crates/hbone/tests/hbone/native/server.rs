@@ -296,11 +296,12 @@ async fn a_silent_peer_fails_the_ping_timeout() {
     let mesh = Mesh::new().await;
     let server = black_hole(&mesh).await;
     let (mut client, relay) = mesh.connect("10.0.0.1:80".parse().unwrap()).await;
-    // One interval with traffic from the peer, one silent interval, and the two waits for the PING ACK.
-    for _ in 0..3 {
-        advance(mesh.config.ping_interval).await;
+    // One interval with traffic from the peer, one silent interval, and the wait for the PING ACK. Each timer starts when the
+    // one before it is seen to expire, so one long step could leave the whole timeout ahead.
+    let (step, timeout) = (mesh.config.ping_interval, mesh.config.ping_timeout);
+    for _ in 0..3 + timeout.as_secs() / step.as_secs() {
+        advance(step).await;
     }
-    advance(mesh.config.ping_timeout).await;
     let outcome = soon(relay).await.unwrap();
     match outcome.end {
         RelayEnd::Failed { .. } | RelayEnd::Reset { .. } => {}
