@@ -68,7 +68,10 @@ pub(super) fn deploy(manifest: &Document) -> Vec<SimulatedObject<'_>> {
             );
             object["status"] = json!({"addresses": [{"type": "Hostname", "value": host}]});
             let template = json!({
-                "metadata": {"labels": {wellknown::GATEWAY_NAME: manifest.name()}},
+                "metadata": {"labels": {
+                    wellknown::GATEWAY_NAME: manifest.name(),
+                    wellknown::GATEWAY_MANAGED: wellknown::WAYPOINT_MANAGED,
+                }},
                 "spec": {"serviceAccountName": manifest.name()},
             });
             Some(deployed(pod(manifest, template), None))
