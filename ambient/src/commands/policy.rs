@@ -57,9 +57,9 @@ pub(crate) struct Arguments {
     /// An earlier output, whose rules are kept
     #[arg(long, value_name = "FILE")]
     merge: Option<PathBuf>,
-    /// What the rules at a waypoint name, besides the caller
-    #[arg(long, value_enum, default_value_t = Detail::Port)]
-    by: Detail,
+    /// What the rules at a waypoint name, besides the caller. The default is what the rules of --merge name, or else the port
+    #[arg(long, value_enum)]
+    by: Option<Detail>,
     /// Leave out the annotation that makes the policies a dry run
     #[arg(long)]
     enforce: bool,

@@ -6,6 +6,8 @@ use std::net::IpAddr;
 
 use network_policy::Labels;
 
+use super::Detail;
+
 #[derive(Debug, Default, PartialEq)]
 pub(super) struct Allowed {
     pub policies: BTreeMap<Target, Policy>,
@@ -93,6 +95,14 @@ impl Policy {
 }
 
 impl Grant {
+    pub(super) fn detail(&self) -> Detail {
+        match (&self.method, &self.path) {
+            (_, Some(_)) => Detail::Route,
+            (Some(_), None) => Detail::Method,
+            (None, None) => Detail::Port,
+        }
+    }
+
     /// Whether it allows all that `other` does, and more.
     fn widens(&self, other: &Self) -> bool {
         (&self.principal, self.port) == (&other.principal, other.port)

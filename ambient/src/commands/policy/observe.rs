@@ -16,7 +16,8 @@ use super::report::Report;
 use crate::commands::ps::rfc3339;
 
 pub(super) struct Observations {
-    detail: Detail,
+    /// `None` until an earlier output decides it, which counts as the port.
+    detail: Option<Detail>,
     pub allowed: Allowed,
     pub report: Report,
 }
@@ -36,7 +37,7 @@ pub(super) enum MergeError {
 }
 
 impl Observations {
-    pub(super) fn new(detail: Detail) -> Self {
+    pub(super) fn new(detail: Option<Detail>) -> Self {
         Self {
             detail,
             allowed: Allowed::default(),
@@ -63,6 +64,10 @@ impl Observations {
                 .map_err(|cause| MergeError::Edited { object, cause })?;
         }
         self.report.merge(text);
+
+        // A rule with less detail would replace the earlier ones of its caller.
+        let grants = self.allowed.policies.values().flat_map(|it| &it.grants);
+        self.detail = self.detail.or(grants.map(Grant::detail).max());
         Ok(())
     }
 
@@ -220,7 +225,7 @@ impl Observations {
         let method = call
             .method
             .as_deref()
-            .filter(|_| self.detail >= Detail::Method);
+            .filter(|_| self.detail >= Some(Detail::Method));
         let grant = Grant {
             principal: literal(identity.strip_prefix("spiffe://").unwrap_or(identity))?,
             port: call.port,
@@ -231,7 +236,7 @@ impl Observations {
         let Some(path) = call
             .path
             .as_deref()
-            .filter(|_| self.detail == Detail::Route)
+            .filter(|_| self.detail == Some(Detail::Route))
         else {
             return Ok(vec![grant]);
         };

@@ -49,7 +49,7 @@ fn add(observations: &mut Observations, namespace: &Namespace, mut traffic: Valu
 }
 
 fn generate(detail: Detail, traffic: Value) -> String {
-    let mut observations = Observations::new(detail);
+    let mut observations = Observations::new(Some(detail));
     add(&mut observations, &namespace(), traffic, 60);
     observations.yaml("shop", Enforcement::DryRun)
 }
@@ -150,7 +150,7 @@ fn a_written_allow_policy_is_not_widened() {
         policies: vec![generated.into()],
         ..namespace()
     };
-    let mut observations = Observations::new(Detail::Port);
+    let mut observations = Observations::new(Some(Detail::Port));
     add(&mut observations, &namespace, traffic, 60);
     assert_eq!(observations.allowed.policies.len(), 1);
 }
@@ -167,7 +167,7 @@ fn a_host_of_another_entry_is_generated_again_only_if_that_entry_was() {
         ("shop/own", 0),
         ("egress/api", 0),
     ] {
-        let mut observations = Observations::new(Detail::Port);
+        let mut observations = Observations::new(Some(Detail::Port));
         add(
             &mut observations,
             &namespace,
@@ -199,7 +199,7 @@ fn entries_that_the_meshs_mode_ignores_get_a_note() {
 #[test]
 fn a_merge_keeps_the_rules_the_periods_and_the_plaintext_clients() {
     let earlier = include_str!("application.yaml");
-    let mut observations = Observations::new(Detail::Port);
+    let mut observations = Observations::new(Some(Detail::Port));
     observations.merge("shop", earlier).unwrap();
     assert_eq!(observations.yaml("shop", Enforcement::DryRun), earlier);
 
@@ -222,6 +222,23 @@ fn a_merge_keeps_the_rules_the_periods_and_the_plaintext_clients() {
 }
 
 #[test]
+fn a_merge_keeps_the_methods_and_paths_unless_it_is_told_otherwise() {
+    let traffic = || requests(&[("GET", "/status")]);
+    for (earlier, by, expected) in [
+        (Detail::Route, None, Detail::Route),
+        (Detail::Method, None, Detail::Method),
+        (Detail::Route, Some(Detail::Port), Detail::Port),
+    ] {
+        let mut observations = Observations::new(by);
+        let earlier = generate(earlier, traffic());
+        observations.merge("shop", &earlier).unwrap();
+        add(&mut observations, &namespace(), traffic(), 60);
+        let merged = observations.yaml("shop", Enforcement::DryRun);
+        assert_eq!(merged, generate(expected, traffic()));
+    }
+}
+
+#[test]
 fn an_edited_output_is_refused_with_its_object_and_field() {
     let earlier = include_str!("application.yaml");
     for (edited, expected) in [
@@ -239,7 +256,7 @@ fn an_edited_output_is_refused_with_its_object_and_field() {
         ),
         (String::new(), "holds no object"),
     ] {
-        let error = Observations::new(Detail::Port)
+        let error = Observations::new(Some(Detail::Port))
             .merge("shop", &edited)
             .unwrap_err();
         assert!(error.to_string().contains(expected), "{error}");
@@ -259,7 +276,7 @@ fn a_restarted_proxy_and_a_full_table_are_gaps() {
             typed(json!({"uptimeSeconds": 120, "servers": server, "hasLostHosts": true})),
         ),
     ];
-    let mut observations = Observations::new(Detail::Port);
+    let mut observations = Observations::new(Some(Detail::Port));
     let now = OffsetDateTime::UNIX_EPOCH + time::Duration::hours(1);
     observations.add(&namespace(), &responses, now, PERIOD);
 
@@ -308,12 +325,12 @@ proptest! {
         calls in prop::collection::vec(grant(), 30),
     ) {
         let target = Target::Service("api".to_owned());
-        let mut written = Observations::new(Detail::Route);
+        let mut written = Observations::new(Some(Detail::Route));
         let policy = Policy { name: "a".to_owned(), grants: grants.clone(), is_public: false };
         written.allowed.policies.insert(target.clone(), policy);
         let text = written.yaml("shop", Enforcement::DryRun);
 
-        let mut read = Observations::new(Detail::Route);
+        let mut read = Observations::new(Some(Detail::Route));
         read.merge("shop", &text).unwrap();
         for call in calls.iter().chain(&grants) {
             prop_assert_eq!(allows(&read.allowed.policies[&target].grants, call), allows(&grants, call), "{}", text);
