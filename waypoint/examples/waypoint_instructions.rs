@@ -174,23 +174,26 @@ fn record_history(times: usize) {
     let headers = HeaderMap::new();
     let history = ServiceHistory::default();
     for path in paths.iter().cycle().take(times) {
-        history.record(&AccessContext {
-            identity: Some(black_box(&identity)),
-            source_ip: [10, 1, 0, 1].into(),
-            remote_ip: Some([10, 1, 0, 1].into()),
-            destination_ips: &[],
-            destination_port: 80,
-            trust_domains: &[],
-            server_name: ServerName::Absent,
-            request: Some(rbac::RequestAttrs {
-                method: "GET",
-                authority: "cart.shop.svc.cluster.local",
-                path: black_box(path),
-                query: None,
-                headers: &headers,
-                jwt: None,
-                assumption: None,
-            }),
-        });
+        history.record(
+            mesh::AccessOutcome::Allowed,
+            &AccessContext {
+                identity: Some(black_box(&identity)),
+                source_ip: [10, 1, 0, 1].into(),
+                remote_ip: Some([10, 1, 0, 1].into()),
+                destination_ips: &[],
+                destination_port: 80,
+                trust_domains: &[],
+                server_name: ServerName::Absent,
+                request: Some(rbac::RequestAttrs {
+                    method: "GET",
+                    authority: "cart.shop.svc.cluster.local",
+                    path: black_box(path),
+                    query: None,
+                    headers: &headers,
+                    jwt: None,
+                    assumption: None,
+                }),
+            },
+        );
     }
 }

@@ -208,6 +208,7 @@ fn access_history(times: usize) {
         let attributes = black_box(attributes);
         history.record(
             1,
+            mesh::AccessOutcome::Allowed,
             attributes,
             |known| known == attributes,
             || attributes.clone(),

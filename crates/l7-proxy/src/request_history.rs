@@ -14,7 +14,7 @@ use std::sync::Arc;
 use std::sync::atomic::{AtomicU64, Ordering};
 
 use l7_rules::authz::rbac::{AccessContext, ServerName};
-use mesh::{AccessHistory, NamespacedHostname, Store};
+use mesh::{AccessHistory, AccessOutcome, NamespacedHostname, Store};
 use parking_lot::Mutex;
 use proxy_core::dry_run::current_minute;
 use spiffe::SpiffeId;
@@ -86,7 +86,7 @@ impl RequestHistory {
 
 impl ServiceHistory {
     /// Records an access that went through authorization.
-    pub fn record(&self, access: &AccessContext<'_>) {
+    pub fn record(&self, outcome: AccessOutcome, access: &AccessContext<'_>) {
         let (line, sni) = (request_line(access), server_name(access));
         let length = line.map_or(0, |line| line.iter().map(|part| part.len()).sum::<usize>());
         let length = length + sni.flatten().map_or(0, str::len);
@@ -110,6 +110,7 @@ impl ServiceHistory {
         let key = (identity, source_ip, forwarded_for, port, method, host, path);
         recent.record(
             current_minute(),
+            outcome,
             key,
             |stored| stored.matches(access),
             || AccessRecord::new(access),

@@ -21,6 +21,7 @@ use l7_rules::detect::sni;
 use l7_rules::detect::sni::{ClientHelloInfo, SniParser};
 use l7_rules::route::{Protocol, Table};
 use l7_rules::settings::TrafficKind;
+use mesh::AccessOutcome;
 use proxy_core::telemetry::NearSide;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -208,19 +209,23 @@ pub(crate) fn authorize(downstream: &DownstreamConnection) -> Result<DecisionLog
         }
         EffectivePolicies::lookup(&xds, attrs.service.as_ref())?
     };
-    if let Some(history) = &downstream.history {
-        history.record(&policies.tcp_context(attrs));
-    }
-    if policies.is_empty()
+    let has_no_rules = policies.is_empty()
         && policies
             .deny_all_reason(attrs, TrafficKind::Opaque)
-            .is_none()
-    {
-        return Ok(DecisionLog::default());
+            .is_none();
+    let decision = (!has_no_rules).then(|| policies.authorize_tcp(attrs));
+    if let Some(history) = &downstream.history {
+        let outcome = match decision {
+            Some(Err(_)) => AccessOutcome::Denied,
+            Some(Ok(_)) | None => AccessOutcome::Allowed,
+        };
+        history.record(outcome, &policies.tcp_context(attrs));
     }
-    match policies.authorize_tcp(attrs) {
-        Ok(decision) => Ok(record(decision)),
-        Err(reason) => {
+
+    match decision {
+        None => Ok(DecisionLog::default()),
+        Some(Ok(decision)) => Ok(record(decision)),
+        Some(Err(reason)) => {
             record(policies.decide(&policies.tcp_context(attrs)));
             Err(Failure::Denied(reason))
         }

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A bounded history of recent accesses, used to evaluate policy dry runs. Stores each distinct access once, with
-//! per-minute counts.
+//! A bounded history of recent accesses, used to evaluate policy dry runs and to generate policies. Stores each
+//! distinct access once, with per-minute counts.
 //!
 //! It is a set-associative cache: recording takes constant time and allocates only for a new key. When a set is full,
 //! its least recently seen key is evicted, and the accesses lost with it are counted.
@@ -31,6 +31,15 @@ struct Entry<K> {
     hash: u64,
     key: K,
     counts: MinuteCounts,
+    /// The last minute in which the access was allowed.
+    allowed_at: Option<u64>,
+}
+
+/// What the policies of that time decided of an access.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub enum AccessOutcome {
+    Allowed,
+    Denied,
 }
 
 /// A ring buffer of per-minute counts.
@@ -57,6 +66,7 @@ impl<K> AccessHistory<K> {
     pub fn record(
         &mut self,
         minute: u64,
+        outcome: AccessOutcome,
         lookup: impl Hash,
         is_match: impl Fn(&K) -> bool,
         make_key: impl FnOnce() -> K,
@@ -64,16 +74,23 @@ impl<K> AccessHistory<K> {
         let hash = self.hasher.hash_one(lookup);
         let index = usize::try_from(hash % SETS as u64).unwrap_or_default();
         let set = &mut self.sets[index];
+        let allowed_at = (outcome == AccessOutcome::Allowed).then_some(minute);
         if let Some(entry) = set
             .iter_mut()
             .find(|entry| entry.hash == hash && is_match(&entry.key))
         {
+            entry.allowed_at = allowed_at.or(entry.allowed_at);
             return entry.counts.add(minute, 1);
         }
         let mut counts = MinuteCounts::default();
         counts.add(minute, 1);
         let key = make_key();
-        let new = Entry { hash, key, counts };
+        let new = Entry {
+            hash,
+            key,
+            counts,
+            allowed_at,
+        };
         if set.len() < WAYS {
             return set.push(new);
         }
@@ -94,6 +111,14 @@ impl<K> AccessHistory<K> {
             .flatten()
             .map(move |entry| (&entry.key, entry.counts.total(minute)))
             .filter(|(_, count)| *count > 0)
+    }
+
+    /// The keys that were allowed at least once in that window.
+    pub fn allowed(&self, minute: u64) -> impl Iterator<Item = &K> {
+        let is_recent = move |at: u64| at + WINDOW_MINUTES > minute;
+        let entries = self.sets.iter().flatten();
+        let allowed = entries.filter(move |entry| entry.allowed_at.is_some_and(is_recent));
+        allowed.map(|entry| &entry.key)
     }
 
     /// The number of accesses in that window that were lost to eviction.
@@ -143,7 +168,13 @@ mod tests {
     use super::*;
 
     fn record(history: &mut AccessHistory<u32>, minute: u64, key: u32) {
-        history.record(minute, key, |entry| *entry == key, || key);
+        history.record(
+            minute,
+            AccessOutcome::Allowed,
+            key,
+            |entry| *entry == key,
+            || key,
+        );
     }
 
     fn snapshot(history: &AccessHistory<u32>, minute: u64) -> BTreeMap<u32, u32> {
@@ -164,6 +195,18 @@ mod tests {
         record(&mut history, 200, 2);
         assert_eq!(snapshot(&history, 200), [(2, 1)].into());
         assert_eq!(history.evicted(200), 0);
+    }
+
+    #[test]
+    fn an_access_that_was_only_denied_in_the_window_is_not_listed_as_allowed() {
+        let mut history = AccessHistory::new();
+        record(&mut history, 100, 1);
+        for key in [1, 2] {
+            history.record(105, AccessOutcome::Denied, key, |it| *it == key, || key);
+        }
+        assert_eq!(Vec::from_iter(history.allowed(109)), [&1]);
+        assert_eq!(history.allowed(110).next(), None);
+        assert_eq!(snapshot(&history, 110), [(1, 1), (2, 1)].into());
     }
 
     #[test]

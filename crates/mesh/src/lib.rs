@@ -42,7 +42,7 @@ pub mod workload;
 #[cfg(test)]
 mod tests;
 
-pub use access_history::AccessHistory;
+pub use access_history::{AccessHistory, AccessOutcome};
 pub use address::{
     AddressError, GatewayAddress, GatewayDestination, NamespacedHostname, NetworkAddress,
     NetworkCidr, Ports,

@@ -4,6 +4,7 @@
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use l7_rules::authz::rbac::Verdict;
 use l7_rules::settings::TrafficKind;
+use mesh::AccessOutcome;
 
 use super::RequestContext;
 use super::filter::FilterRequest;
@@ -44,13 +45,18 @@ impl RequestContext<'_> {
                 .with_cause(admin_api::cause::Code::Denied.into()));
         }
         let access = policies.http_context(self.attrs(), uri.request_attrs(head, jwt));
-        if let (Some(history), None) = (&self.downstream.history, &self.backend_attrs) {
-            history.record(&access);
-        }
         if let Some(simulation) = &proxy.simulation {
             simulation.compare_policies(policies.policies(), &access);
         }
         let mut decision = policies.decide(&access);
+        if let (Some(history), None) = (&self.downstream.history, &self.backend_attrs) {
+            let outcome = if decision.verdict.is_denied() {
+                AccessOutcome::Denied
+            } else {
+                AccessOutcome::Allowed
+            };
+            history.record(outcome, &access);
+        }
         if let Some(rule) = request.dry_run_denial {
             decision.dry_run = Some(Verdict::Denied(Some(rule)));
         }

@@ -61,7 +61,7 @@ impl Observer<'_> {
         let mut lost = 0;
         if let Some(history) = self.history.0.lock().get(key) {
             let (recent, minute) = (history.recent.lock(), current_minute());
-            records.extend(recent.entries(minute).map(|(record, _)| record.clone()));
+            records.extend(recent.allowed(minute).cloned());
             lost = u64::from(recent.evicted(minute)) + history.missed.load(Ordering::Relaxed);
         }
 

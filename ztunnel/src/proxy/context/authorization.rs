@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use admin_api::cause::Code;
 use admin_api::dry_run::ChangedConnections;
-use mesh::{Decision, DenyReason, PolicySet, Workload};
+use mesh::{AccessOutcome, Decision, DenyReason, PolicySet, Workload};
 use proxy_core::dry_run::current_minute;
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, info};
@@ -54,7 +54,7 @@ impl PodContext {
                 info!(src = %attrs.source_ip, dst = %attrs.destination, "{dry_run}");
                 count_dry_run(dry_run);
             }
-            self.record_recent(attrs);
+            self.record_recent(attrs, &decision);
             return match decision {
                 Decision::Allow { .. } => Ok(text),
                 Decision::Deny { reason } => Err(self.denial(reason, text)),
@@ -105,17 +105,23 @@ impl PodContext {
         (self.decide(&policies, attrs, &workload), dry_runs)
     }
 
-    fn record_recent(&self, attrs: &InboundAttributes) {
+    fn record_recent(&self, attrs: &InboundAttributes, decision: &Decision) {
+        let outcome = match decision {
+            Decision::Allow { .. } => AccessOutcome::Allowed,
+            Decision::Deny { .. } => AccessOutcome::Denied,
+        };
         let mut recent = self.recent.lock();
         let is_match = |existing: &_| existing == attrs;
-        recent.record(current_minute(), attrs, is_match, || attrs.clone());
+        recent.record(current_minute(), outcome, attrs, is_match, || attrs.clone());
     }
 
-    /// The kinds of connection in its history, and how many connections that had no room for.
+    /// The kinds of connection that it has allowed, and how many connections its history had no room for.
     pub(crate) fn recent_connections(&self) -> (Vec<InboundAttributes>, u32) {
         let (recent, minute) = (self.recent.lock(), current_minute());
-        let entries = recent.entries(minute).map(|(attrs, _)| attrs.clone());
-        (entries.collect(), recent.evicted(minute))
+        (
+            recent.allowed(minute).cloned().collect(),
+            recent.evicted(minute),
+        )
     }
 
     /// Adds to `report` how each candidate policy that applies to this pod would affect its recent connections if

@@ -83,16 +83,19 @@ fn history() -> RequestHistory {
         Some(request("/b")),
         None,
     ] {
-        service_history.record(&AccessContext {
-            identity: Some(&identity),
-            source_ip: [10, 0, 0, 1].into(),
-            remote_ip: Some([10, 0, 0, 1].into()),
-            destination_ips: &[],
-            destination_port: 80,
-            trust_domains: &[],
-            server_name: ServerName::Absent,
-            request,
-        });
+        service_history.record(
+            mesh::AccessOutcome::Allowed,
+            &AccessContext {
+                identity: Some(&identity),
+                source_ip: [10, 0, 0, 1].into(),
+                remote_ip: Some([10, 0, 0, 1].into()),
+                destination_ips: &[],
+                destination_port: 80,
+                trust_domains: &[],
+                server_name: ServerName::Absent,
+                request,
+            },
+        );
     }
     history
 }
@@ -189,24 +192,27 @@ fn oversized_request_is_counted_as_missed() {
         "spiffe://cluster.local/ns/shop/sa/client".parse().unwrap(),
         HeaderMap::new(),
     );
-    service_history.record(&AccessContext {
-        identity: Some(&identity),
-        source_ip: [10, 0, 0, 1].into(),
-        remote_ip: Some([10, 0, 0, 1].into()),
-        destination_ips: &[],
-        destination_port: 80,
-        trust_domains: &[],
-        server_name: ServerName::Absent,
-        request: Some(RequestAttrs {
-            method: "GET",
-            authority: "app",
-            path: &"/x".repeat(1024),
-            query: None,
-            headers: &headers,
-            jwt: None,
-            assumption: None,
-        }),
-    });
+    service_history.record(
+        mesh::AccessOutcome::Allowed,
+        &AccessContext {
+            identity: Some(&identity),
+            source_ip: [10, 0, 0, 1].into(),
+            remote_ip: Some([10, 0, 0, 1].into()),
+            destination_ips: &[],
+            destination_port: 80,
+            trust_domains: &[],
+            server_name: ServerName::Absent,
+            request: Some(RequestAttrs {
+                method: "GET",
+                authority: "app",
+                path: &"/x".repeat(1024),
+                query: None,
+                headers: &headers,
+                jwt: None,
+                assumption: None,
+            }),
+        },
+    );
     let candidates = DryRunPolicies::Submitted {
         policy: Policy::compile(&policy("p", wire::PolicyAction::Deny, &[])).unwrap(),
         services: None,
