@@ -127,6 +127,22 @@ fn a_namespace_reaches_the_cluster_and_its_own_entries() -> Result<()> {
 }
 
 #[test]
+fn explain_allows_a_name_at_the_address_of_an_allowed_one() -> Result<()> {
+    let lab = lab();
+    let pod = start_client(lab, "sharing", "deny", Node::A)?;
+    let explain = || anyhow::Ok(lab.ambient(&["explain", &pod, &host("second")])?.stdout);
+    require_denied(lab, &pod, &host("first"))?;
+    require_denied(lab, &pod, &host("second"))?;
+    assert!(explain()?.contains("NOT ALLOWED"));
+
+    list(lab, "sharing", "host-first.lab.example", ".")?;
+    wait_until_allowed(lab, &pod, &host("second"))?;
+    let explained = explain()?;
+    assert!(!explained.contains("NOT ALLOWED"), "{explained}");
+    Ok(())
+}
+
+#[test]
 fn the_declared_endpoint_of_its_own_service_is_reachable_by_address() -> Result<()> {
     let lab = lab();
     let pod = start_client(lab, "declared", "deny", Node::A)?;

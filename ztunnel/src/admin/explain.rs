@@ -32,6 +32,8 @@ pub(crate) struct ExplainContext<'a> {
     pub now: std::time::Instant,
     /// The names that a pod of this node has resolved to an address.
     pub resolved_names: &'a dyn Fn(&Workload, IpAddr) -> Vec<String>,
+    /// The addresses to which it has resolved a name.
+    pub resolved_addresses: &'a dyn Fn(&Workload, &str) -> Vec<IpAddr>,
 }
 
 /// The connection to explain.

@@ -122,6 +122,11 @@ fn with_context<T>(admin: &AdminState, run: impl FnOnce(ExplainContext<'_>) -> T
             let pod = pods.named_like(client);
             pod.map(|pod| pod.names.of(address)).unwrap_or_default()
         },
+        resolved_addresses: &|client, name| {
+            let pod = pods.named_like(client);
+            pod.map(|pod| pod.names.addresses_of(name))
+                .unwrap_or_default()
+        },
     })
 }
 

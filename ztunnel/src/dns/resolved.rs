@@ -67,6 +67,19 @@ impl ResolvedNames {
         self.look_up(address, |set| set.mark_used(address, now() + IN_USE))
     }
 
+    /// The addresses of a name. It reads the whole table.
+    pub(crate) fn addresses_of(&self, name: &str) -> Vec<IpAddr> {
+        let Some(file) = &*self.0.lock() else {
+            return Vec::new();
+        };
+        let mut addresses = Vec::new();
+        for set in (0..SETS).flat_map(|index| Set::at(file, index)) {
+            let named = set.slots().filter(|(_, slot)| slot.name == name.as_bytes());
+            addresses.extend(named.map(|(_, slot)| slot.address.to_canonical()));
+        }
+        addresses
+    }
+
     fn look_up(&self, address: IpAddr, update: impl Fn(&Set<'_>) -> io::Result<()>) -> Vec<String> {
         let Some(file) = &*self.0.lock() else {
             return Vec::new();
@@ -140,7 +153,13 @@ struct Set<'f> {
 
 impl<'f> Set<'f> {
     fn read(file: &'f File, address: IpAddr) -> io::Result<Self> {
-        let index = xxhash_rust::xxh64::xxh64(&key(address).octets(), 0) % SETS;
+        Self::at(
+            file,
+            xxhash_rust::xxh64::xxh64(&key(address).octets(), 0) % SETS,
+        )
+    }
+
+    fn at(file: &'f File, index: u64) -> io::Result<Self> {
         let mut set = Self {
             file,
             offset: index * SET_BYTES as u64,

@@ -113,6 +113,7 @@ fn run_explain(
         proxy_ports: ProxyPorts::new(Socks5::Off),
         now: Instant::now(),
         resolved_names: &|_, _| Vec::new(),
+        resolved_addresses: &|_, _| Vec::new(),
     };
     let query = ExplainQuery {
         source,

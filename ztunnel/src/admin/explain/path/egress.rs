@@ -36,9 +36,15 @@ fn outside(tracer: &PathTracer<'_>) -> Option<Outside> {
         original: tracer.destination,
         next_hop: next_hop(&tracer.route())?,
     };
+    let names_of = |address| (ctx.resolved_names)(source, address);
     let names = || match tracer.outside_host {
-        Some(host) => vec![host.to_owned()],
-        None => (ctx.resolved_names)(source, call.original.ip()),
+        // Another name of the same address may allow the call.
+        Some(host) => {
+            let addresses = (ctx.resolved_addresses)(source, host).into_iter();
+            let others = addresses.flat_map(names_of);
+            std::iter::once(host.to_owned()).chain(others).collect()
+        }
+        None => names_of(call.original.ip()),
     };
     call.outside(ctx.store, source, names)
 }
