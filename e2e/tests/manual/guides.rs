@@ -82,7 +82,9 @@ struct HostStep {
 const START_OUTSIDE_SERVERS: &str = r#"
 openssl req -x509 -newkey rsa:2048 -nodes -subj /CN=external -keyout external.pem -out external.pem
 for port in 443 8443; do
-  e2e --lab "$LAB" exec resolver -- openssl s_server -quiet -www -accept $port -cert external.pem &
+  for host in resolver external; do
+    e2e --lab "$LAB" exec $host -- openssl s_server -quiet -www -accept $port -cert external.pem &
+  done
 done"#;
 
 const HOST_STEPS: [HostStep; 7] = [

@@ -7,7 +7,7 @@ use std::rc::Rc;
 
 use anyhow::{Result, ensure};
 
-use crate::topology::{TRUST_DOMAIN, resolver};
+use crate::topology::{TRUST_DOMAIN, external, resolver};
 use crate::workloads::dns::cluster::{Record, Records};
 use crate::workloads::dns::message;
 use crate::workloads::dns::message::{Edns, edns_bytes, header, name_bytes, record_bytes};
@@ -177,6 +177,8 @@ impl Reply {
         match (host, record_type) {
             ("host", 1) => self.add_answer(&owner, 1, &v4),
             ("host", 28) => self.add_answer(&owner, 28, &v6),
+            ("external", 1) => self.add_answer(&owner, 1, &external().v4.octets()),
+            ("external", 28) => self.add_answer(&owner, 28, &external().v6.octets()),
             ("alias", 1) => {
                 self.add_answer(&owner, 5, &target)?;
                 self.add_answer(&target, 1, &v4)
@@ -200,9 +202,11 @@ impl Reply {
                 let text = [&[99][..], &[b'a' + n % 26; 99]].concat();
                 self.add_answer(&owner, 16, &text)
             }),
-            ("host" | "alias" | "_echo._tcp" | "mail" | "words" | "odd" | "many" | "large", _) => {
-                self.negative(0)
-            }
+            (
+                "host" | "external" | "alias" | "_echo._tcp" | "mail" | "words" | "odd" | "many"
+                | "large",
+                _,
+            ) => self.negative(0),
             _ => self.negative(3),
         }
     }
