@@ -91,6 +91,8 @@ pub(crate) fn summary(ztunnels: &Ztunnels) -> Vec<Finding> {
     }
     let mut inventory = Inventory::read(&ztunnels.cluster, components, ztunnels.node.as_deref());
     inventory.read_users(&ztunnels.cluster);
+    let replicas = ztunnels.mesh_pods().into_iter().flat_map(|it| it.replicas);
+    inventory.control_plane = replicas.map(|pod| pod.variables).collect();
     findings(&inventory)
 }
 
@@ -115,6 +117,7 @@ fn findings(inventory: &Inventory) -> Vec<Finding> {
         let problems = [
             network_checks::probes(inventory),
             network_checks::policies(inventory),
+            network_checks::tunnels(inventory),
         ]
         .concat();
         findings.extend(category(

@@ -35,6 +35,7 @@ const AGENT_ADMIN_PORT: u16 = 9879;
 pub(super) const CLUSTER_POOL: &str = "(cluster-pool)";
 
 type Health = admin_api::ipam::Health<PoolUsage>;
+pub(super) type Variables = BTreeMap<String, String>;
 
 /// A pod of the operator, an agent, an announcer or a BGP speaker.
 pub(crate) struct Component(pub(crate) kubernetes::Pod);
@@ -135,6 +136,8 @@ struct OtherSpec {
 #[derive(Default)]
 pub(super) struct Inventory {
     pub(super) components: Vec<Component>,
+    /// The environment of each replica of the mesh's control plane.
+    pub(super) control_plane: Vec<Variables>,
     /// The `/healthz` of each queried agent, by node.
     pub(super) agents: BTreeMap<String, Result<Health, Error>>,
     /// The same for the BGP speakers.

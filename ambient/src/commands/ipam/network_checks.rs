@@ -5,7 +5,7 @@ use std::collections::BTreeSet;
 
 use admin_api::ipam::{NetworkPolicyStatus, Path, Unreachable};
 
-use super::inventory::{Inventory, SPEAKER};
+use super::inventory::{AGENT, Inventory, SPEAKER, Variables};
 use super::pod_checks::Problems;
 use crate::commands::check::Level::{Failure, Warning};
 use crate::commands::finding::object_name;
@@ -92,6 +92,36 @@ pub(super) fn policies(inventory: &Inventory) -> Problems {
         ));
     }
     problems
+}
+
+/// An agent that passes the mesh's tunnels leaves them to the mesh, which must then enforce every kind that the agent does.
+pub(super) fn tunnels(inventory: &Inventory) -> Problems {
+    let agents = inventory.components.iter().filter(|pod| pod.is(AGENT));
+    let passing =
+        Vec::from_iter(agents.filter(|it| it.setting("mesh-enforces-network-policy") == ["true"]));
+    let has_cilium = passing
+        .iter()
+        .any(|it| it.setting("enforce-cilium-network-policy") == ["true"]);
+
+    // The first variable implies the second.
+    let [cilium, kubernetes] = ["ENFORCE_CILIUM_NETWORK_POLICY", "ENFORCE_NETWORK_POLICY"];
+    let (kind, needed) = if has_cilium {
+        ("CiliumNetworkPolicy", cilium)
+    } else {
+        ("NetworkPolicy", kubernetes)
+    };
+    let enforces = |variables: &Variables| {
+        let is_set = |name| variables.get(name).is_some_and(|value| value == "true");
+        is_set(cilium) || is_set(needed)
+    };
+    if passing.is_empty() || inventory.control_plane.iter().all(enforces) {
+        return Vec::new();
+    }
+    let message = format!(
+        "no {kind} applies between mesh pods, because the agents pass their tunnels and the control plane does not enforce it: \
+         set {needed}=true there"
+    );
+    vec![(Failure, message)]
 }
 
 pub(super) fn bgp(inventory: &Inventory) -> Problems {
