@@ -184,6 +184,46 @@ async fn a_content_length_beside_chunks_does_not_truncate_the_response() {
 }
 
 #[tokio::test]
+async fn a_request_without_a_body_states_its_length_if_its_method_expects_one() {
+    let listener = TcpListener::bind(("127.0.0.2", 0)).await.unwrap();
+    let app = listener.local_addr().unwrap();
+    let (env, vip) = with_app(TestEnv::new().await, app, Protocol::Http1).await;
+
+    for (method, has_length) in [("POST", true), ("PUT", true), ("GET", false)] {
+        let mut client = env.connect(vip).await;
+        let request = format!("{method} / HTTP/1.1\r\nhost: a\r\n\r\n");
+        client.write_all(request.as_bytes()).await.unwrap();
+        let (mut socket, _) = with_timeout(listener.accept()).await.unwrap();
+        let head = read_until(&mut socket, "\r\n\r\n").await;
+        assert_eq!(head.contains("content-length: 0"), has_length, "{head}");
+    }
+}
+
+#[tokio::test]
+async fn a_204_loses_its_stray_length() {
+    let listener = TcpListener::bind(("127.0.0.2", 0)).await.unwrap();
+    let app = listener.local_addr().unwrap();
+    let (env, vip) = with_app(TestEnv::new().await, app, Protocol::Http1).await;
+    tokio::spawn(async move {
+        let (mut socket, _) = listener.accept().await.unwrap();
+        read_until(&mut socket, "\r\n\r\n").await;
+        let response = "HTTP/1.1 204 No Content\r\ncontent-length: 5\r\n\r\n";
+        socket.write_all(response.as_bytes()).await.unwrap();
+    });
+
+    let stream = TokioIo::new(env.connect(vip).await);
+    let handshake = hyper::client::conn::http2::handshake(TokioExecutor::new(), stream);
+    let (mut client, connection) = handshake.await.unwrap();
+    tokio::spawn(connection);
+    let request = Request::get("http://a/").body(Full::<Bytes>::default());
+    let response = with_timeout(client.send_request(request.unwrap()))
+        .await
+        .unwrap();
+    assert_eq!(response.status(), 204);
+    assert_eq!(response.headers().get("content-length"), None);
+}
+
+#[tokio::test]
 async fn a_client_that_closes_its_connection_cancels_its_request() {
     let listener = TcpListener::bind(("127.0.0.2", 0)).await.unwrap();
     let app = listener.local_addr().unwrap();

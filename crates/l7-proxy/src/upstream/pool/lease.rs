@@ -6,7 +6,7 @@ use std::sync::Arc;
 use futures_util::FutureExt as _;
 use futures_util::future::Either;
 use http::header::{CONTENT_LENGTH, HeaderValue, TRANSFER_ENCODING};
-use http::{Request, Response};
+use http::{Method, Request, Response, StatusCode};
 use hyper::body::{Body as _, Incoming};
 use proxy_core::telemetry::WorkloadLabels;
 
@@ -121,21 +121,33 @@ impl Lease {
     }
 }
 
-/// Declares a body of unknown length as chunked. Otherwise hyper drops it from a GET or HEAD request.
+/// Declares a body of unknown length as chunked. Otherwise hyper drops it from a GET or HEAD request. An empty body gets its
+/// length if the method expects one (RFC 9110 §8.6), because strict servers respond with 411 otherwise.
 fn frame_request(request: &mut Request<AnyBody>) {
     let body = request.body();
-    let is_unsized = !body.is_end_stream() && body.size_hint().exact().is_none();
-    if is_unsized && !request.headers().contains_key(CONTENT_LENGTH) {
-        let chunked = HeaderValue::from_static("chunked");
-        request.headers_mut().insert(TRANSFER_ENCODING, chunked);
+    let expects_body = matches!(
+        *request.method(),
+        Method::POST | Method::PUT | Method::PATCH
+    );
+    let (name, value) = if body.is_end_stream() && expects_body {
+        (CONTENT_LENGTH, HeaderValue::from_static("0"))
+    } else if !body.is_end_stream() && body.size_hint().exact().is_none() {
+        (TRANSFER_ENCODING, HeaderValue::from_static("chunked"))
+    } else {
+        return;
+    };
+    if !request.headers().contains_key(CONTENT_LENGTH) {
+        request.headers_mut().insert(name, value);
     }
 }
 
 /// `Transfer-Encoding` overrides `Content-Length`, which a proxy must then remove (RFC 9112 §6.3). A repeated length becomes
-/// one (RFC 9110 §8.6), because HTTP/2 clients refuse several. hyper has checked that they are equal.
+/// one (RFC 9110 §8.6), because HTTP/2 clients refuse several. hyper has checked that they are equal. They also refuse a length
+/// in a 204, which has no body.
 fn normalize_length(response: &mut Response<Incoming>) {
+    let has_no_content = response.status() == StatusCode::NO_CONTENT;
     let headers = response.headers_mut();
-    if headers.contains_key(TRANSFER_ENCODING) {
+    if has_no_content || headers.contains_key(TRANSFER_ENCODING) {
         headers.remove(CONTENT_LENGTH);
         return;
     }
