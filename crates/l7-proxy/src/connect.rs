@@ -429,8 +429,9 @@ async fn originate_tls(
     Ok((UpstreamStream::Tls(Box::new(stream)), session))
 }
 
-/// Whether a Service of the gateway's namespace selects one of its HTTP listeners. Those count a request's re-entries, which
-/// ends a loop. After a PROXY header they could not, because it hides the sender.
+/// Whether a Service of the gateway's namespace selects its readiness port, which forwards nothing, or one of its HTTP
+/// listeners. Those count a request's re-entries, which ends a loop. After a PROXY header they could not, because it hides the
+/// sender.
 fn is_own_listener(proxy: &Proxy, destination: &Destination, endpoint: &ResolvedEndpoint) -> bool {
     let port = endpoint.address.port();
     let xds = proxy.state.read();
@@ -439,9 +440,11 @@ fn is_own_listener(proxy: &Proxy, destination: &Destination, endpoint: &Resolved
         .as_ref()
         .filter(|listeners| !listeners.proxy_protocol);
     let listening = listeners.and_then(|listeners| listeners.port(port));
+    let is_http = !AdminPorts::DEFAULT.contains(port)
+        && listening.is_some_and(|port| port.listeners().all(|listener| listener.is_http()));
+    let is_readiness = xds.listeners.is_some() && port == AdminPorts::DEFAULT.readiness;
 
-    !AdminPorts::DEFAULT.contains(port)
-        && listening.is_some_and(|port| port.listeners().all(|listener| listener.is_http()))
+    (is_http || is_readiness)
         && destination
             .service()
             .is_some_and(|service| *service.namespace == *proxy.local.namespace)

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! SSRF guard: the waypoint never connects to its own, loopback or link-local addresses. Only a gateway's HTTP listeners
-//! are exempt, in `connect`. No I/O.
+//! and readiness port are exempt, in `connect`. No I/O.
 //!
 //! Other namespaces choose endpoints through their routes and ServiceEntries. Without this guard they would reach the
 //! waypoint's admin port, or the metadata service of its node.

@@ -274,7 +274,7 @@ fn a_request_may_return_to_the_gateway_twice() -> Result<()> {
 }
 
 #[test]
-fn a_route_does_not_reach_the_gateways_own_readiness_port() -> Result<()> {
-    wait_for_status(|| get("/again/page"), 200)?;
-    every_attempt(|| expect_status(get("/healthz/ready")?, 503)).map(drop)
+fn a_route_reaches_the_gateways_readiness_port_but_not_its_metrics() -> Result<()> {
+    wait_for_status(|| get("/healthz/ready"), 200)?;
+    every_attempt(|| expect_status(get("/stats/prometheus")?, 503)).map(drop)
 }

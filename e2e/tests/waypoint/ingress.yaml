@@ -182,3 +182,12 @@ spec:
     backendRefs: [{name: gateway-istio, port: 80}]
   - matches: [{path: {value: /healthz/ready}}]
     backendRefs: [{name: gateway-istio, port: 15021}]
+  - matches: [{path: {value: /stats/prometheus}}]
+    backendRefs: [{name: gateway-metrics, port: 15020}]
+---
+apiVersion: v1
+kind: Service
+metadata: {name: gateway-metrics, namespace: edge}
+spec:
+  selector: {gateway.networking.k8s.io/gateway-name: gateway}
+  ports: [{name: http, port: 15020}]
