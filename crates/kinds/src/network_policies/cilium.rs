@@ -20,7 +20,7 @@ use crate::kubernetes::LabelSelector;
 use crate::labels::SelectorError;
 use crate::problem::Problem;
 
-/// Cilium's label for a pod's service account. Whoever evaluates these policies sets it on each pod.
+/// Cilium's label for a pod's service account. The IPAM agent and the control plane add it to each pod's labels.
 pub const SERVICE_ACCOUNT_LABEL: &str = "io.cilium.k8s.policy.serviceaccount";
 const NAMESPACE_LABEL: &str = "io.kubernetes.pod.namespace";
 const NAMESPACE_LABELS_PREFIX: &str = "io.cilium.k8s.namespace.labels.";
