@@ -32,6 +32,7 @@ pub(crate) fn list(proxies: &[Arc<Proxy>]) -> Vec<ExternalHost> {
             sum.connections += host.connections;
             sum.failed += host.failed;
             sum.denied += host.denied;
+            sum.is_denied |= host.is_denied;
             sum.would_deny += host.would_deny;
             sum.idle_seconds = sum.idle_seconds.min(host.idle_seconds);
         });
