@@ -17,6 +17,12 @@ pub(crate) struct Objects {
     pub(crate) errors: Vec<Error>,
 }
 
+/// Like [`list`], for an analysis. It fails if a kind cannot be listed, because each reference to it would be a false finding.
+pub(crate) fn list_all(ztunnels: &Ztunnels) -> Result<Vec<Document>, Error> {
+    let mut objects = list(ztunnels);
+    objects.errors.pop().map_or(Ok(objects.documents), Err)
+}
+
 /// Reads no Secret, and no ConfigMap but the mesh configuration.
 pub(crate) fn list(ztunnels: &Ztunnels) -> Objects {
     let cluster = &ztunnels.cluster;

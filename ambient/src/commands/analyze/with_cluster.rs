@@ -72,13 +72,7 @@ fn enforcement_changes(arguments: &Arguments) -> Result<Vec<Finding>, Error> {
         return Ok(Vec::new());
     }
 
-    let objects::Objects {
-        documents,
-        mut errors,
-    } = objects::list(&mesh);
-    if let Some(error) = errors.pop() {
-        return Err(error);
-    }
+    let documents = objects::list_all(&mesh)?;
     let installation = Installation {
         revision: mesh.revision().map(str::to_owned),
         ..installation(&documents, arguments)
@@ -147,14 +141,7 @@ pub(super) fn after_applying(
     arguments: &Arguments,
 ) -> Result<Vec<Finding>, Error> {
     let mesh = mesh(arguments);
-    let objects::Objects {
-        documents: mut stored,
-        mut errors,
-    } = objects::list(&mesh);
-    // Without a kind, each reference to it would be a false finding.
-    if let Some(error) = errors.pop() {
-        return Err(error);
-    }
+    let mut stored = objects::list_all(&mesh)?;
     let mut applied = apply(&stored, manifests);
     let pods = mesh.mesh_pods().ok();
     let listed = pods

@@ -51,13 +51,7 @@ fn newly_closed(cluster: &Cluster) -> Result<Vec<ClosedTraffic>, Error> {
     }
 
     let mesh = Ztunnels::of_cluster(cluster.clone(), NAMESPACE.to_owned(), None);
-    let objects::Objects {
-        documents,
-        mut errors,
-    } = objects::list(&mesh);
-    if let Some(error) = errors.pop() {
-        return Err(error);
-    }
+    let documents = objects::list_all(&mesh)?;
     let revisions = Vec::from_iter(mesh.revision().map(str::to_owned));
     let mut closed = Analysis::new(
         &documents,

@@ -31,13 +31,7 @@ pub(super) fn harms(cluster: &Cluster, old: &Values, new: &Values) -> Result<Vec
     ));
 
     let mesh = Ztunnels::of_cluster(cluster.clone(), NAMESPACE.to_owned(), None);
-    let objects::Objects {
-        documents,
-        mut errors,
-    } = objects::list(&mesh);
-    if let Some(error) = errors.pop() {
-        return Err(error);
-    }
+    let documents = objects::list_all(&mesh)?;
 
     let revisions = Vec::from_iter(mesh.revision().map(str::to_owned));
     let before = Installation::new(NAMESPACE.to_owned(), &revisions);
