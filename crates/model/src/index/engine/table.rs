@@ -61,6 +61,10 @@ impl<K: Ord + Hash + Clone + 'static, V: PartialEq> Table<K, V> {
         self.entries.iter()
     }
 
+    pub(crate) fn is_empty(&self) -> bool {
+        self.iter().next().is_none()
+    }
+
     pub(crate) fn keys(&self) -> impl Iterator<Item = &K> + Clone {
         self.iter().map(|(key, _)| key)
     }

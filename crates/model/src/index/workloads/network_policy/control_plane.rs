@@ -18,14 +18,7 @@ const XDS_PORT: u16 = 15012;
 const DNS_PORT: u16 = 53;
 
 pub(super) fn check(state: &State, findings: &mut Findings) {
-    if state
-        .workloads
-        .network_policies
-        .objects
-        .keys()
-        .next()
-        .is_none()
-    {
+    if state.workloads.network_policies.objects.is_empty() {
         return;
     }
     let control_plane = control_plane(state);

@@ -48,15 +48,7 @@ struct LostCall {
 /// A finding for each policy and direction that would deny such calls.
 pub(crate) fn changes(state: &State) -> Findings {
     let mut findings = Findings::new();
-    if is_enforced(state)
-        || state
-            .workloads
-            .network_policies
-            .objects
-            .keys()
-            .next()
-            .is_none()
-    {
+    if is_enforced(state) || state.workloads.network_policies.objects.is_empty() {
         return findings;
     }
 
