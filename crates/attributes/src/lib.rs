@@ -1,10 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The names of Envoy's attributes, and the parser for expressions over them. No I/O.
+//! The names of Envoy's attributes, and the parsers for expressions and format strings over them. No I/O.
 //!
 //! The control plane checks Telemetry expressions with it. The proxy looks up a plugin's properties, and has the values.
 
 mod catalog;
 pub mod cel;
+pub mod format;
 mod operand;
 pub mod re2;
 

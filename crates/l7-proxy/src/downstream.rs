@@ -172,6 +172,12 @@ impl LinkerdClient {
     }
 }
 
+impl l7_rules::route::ConnectionSource for DownstreamConnection {
+    fn connection(&self) -> &attributes::Connection {
+        self.attributes()
+    }
+}
+
 impl DownstreamConnection {
     /// Starts tracking the connection, so that a policy change can close it.
     pub(crate) fn new(proxy: Arc<Proxy>, downstream: Downstream) -> Self {

@@ -47,7 +47,7 @@ use l7_rules::authz::jwt::VerifiedJwt;
 use l7_rules::gateway::MatchedRoute;
 use l7_rules::gateway::headers::remove_untrusted;
 use l7_rules::route::session::UnixTime;
-use l7_rules::route::{ForwardAction, Port, RouteAction, RouteRequest};
+use l7_rules::route::{Arrival, ForwardAction, Port, RouteAction, RouteRequest};
 use l7_rules::traffic::retry::RetryPolicy;
 use l7_rules::traffic::timeouts::Timeouts;
 use l7_rules::validate;
@@ -141,6 +141,7 @@ struct ClientRequest {
     upgrade: Option<UpgradeRequest>,
     /// Set once the request is admitted, if it has a token.
     jwt: Option<VerifiedJwt>,
+    arrival: Arrival,
 }
 
 impl ClientRequest {
@@ -166,6 +167,7 @@ impl ClientRequest {
             &self.head,
             &self.uri,
             self.jwt.as_ref().map(|jwt| &jwt.claims),
+            Some(self.arrival),
         )
     }
 }
@@ -384,6 +386,15 @@ impl<'c> RequestContext<'c> {
         if policies.settings.appends_peer_first {
             self.append_peer(&mut head.headers);
         }
+
+        let peer = &self.downstream.peer;
+        let peer_ip = peer.addr.ip();
+        let client = policies
+            .settings
+            .remote_ip(peer_ip, peer.identity.as_ref(), &head.headers);
+        self.record.forwarded_client =
+            client.filter(|ip| ip.to_canonical() != peer_ip.to_canonical());
+
         let mut body = RequestBody::from_source(body, Arc::clone(self.record.received()));
         if is_outside {
             body.mark_from_outside();
@@ -394,6 +405,7 @@ impl<'c> RequestContext<'c> {
             body,
             upgrade,
             jwt: None,
+            arrival: self.record.arrival(),
         }))
     }
 

@@ -17,6 +17,7 @@
 //! | [`balance`] | load balancing |
 //! | [`telemetry`] | access log formats, metric overrides, tracing settings |
 //! | [`settings`] | the settings that apply to all services |
+//! | `format` | Envoy's `%VARIABLE%` format strings, for logs and headers |
 //! | `pattern` | regular expressions with limits on memory and work |
 
 pub mod attributes;
@@ -24,6 +25,7 @@ pub mod authz;
 pub mod balance;
 pub mod cluster;
 pub mod detect;
+mod format;
 pub mod gateway;
 pub mod gateway_policy;
 mod pattern;

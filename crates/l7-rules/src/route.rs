@@ -26,9 +26,9 @@ mod rule;
 pub mod session;
 pub(crate) mod split;
 mod tcp;
+mod variables;
 
 use std::borrow::Cow;
-use std::net::SocketAddr;
 use std::sync::{Arc, LazyLock};
 
 pub use error::RouteError;
@@ -40,8 +40,8 @@ pub use http_table::{Comparison, HttpTable, RouteMatch};
 use mesh::NamespacedHostname;
 pub use rule::{ForwardAction, ResponseEdits, Rule};
 use serde_json::{Map, Value};
-use spiffe::SpiffeId;
 pub use tcp::{TcpTable, TcpTarget, TlsTable};
+pub use variables::{Arrival, ConnectionSource, DownstreamInfo};
 
 use crate::authz::jwt::{JwtRule, JwtRuleError, keep_keys};
 use crate::authz::rbac::{Policy, PolicyError};
@@ -74,19 +74,6 @@ pub struct RouteRequest<'r> {
     pub claims: Option<&'r Map<String, Value>>,
     /// `None` for the synthetic requests of the admin explain endpoint.
     pub downstream: Option<DownstreamInfo<'r>>,
-}
-
-/// The client's connection, for variables in header values.
-#[derive(Debug, Clone, Copy)]
-pub struct DownstreamInfo<'r> {
-    /// The source address of the client's tunnel.
-    pub remote: SocketAddr,
-    /// The address that the client dialled.
-    pub local: SocketAddr,
-    /// The client's mTLS identity.
-    pub identity: Option<&'r SpiffeId>,
-    /// The client's HTTP version.
-    pub version: http::Version,
 }
 
 /// An HTTP/2 pseudo-header that routes can refer to like a header.

@@ -3,7 +3,7 @@
 //!
 //! Compiles a [`proto::waypoint::Telemetry`] and applies it to completed requests.
 
-pub mod format;
+mod log_format;
 mod metrics;
 
 use std::sync::Arc;
@@ -13,7 +13,7 @@ use mesh::Collector;
 use proto::waypoint::{self as wire, access_log, custom_tag};
 use tracing::warn;
 
-pub use self::format::LogFormat;
+use self::log_format::LogFormat;
 pub use self::metrics::{EvaluatedOverrides, MetricOverrides};
 use crate::attributes::{Expression, Headers, Stream};
 use crate::pattern::limit_searches;
@@ -106,8 +106,8 @@ pub struct LogContent {
 }
 
 impl Telemetry {
-    /// Compiles a message and returns its problems. An invalid filter is ignored, and an invalid format falls back to
-    /// the default access log.
+    /// Compiles a message and returns its problems. An invalid filter is ignored, and a log with an invalid collector
+    /// falls back to the default access log.
     pub fn compile(telemetry: &wire::Telemetry) -> (Self, Vec<String>) {
         let (mut needed, mut problems) = ([Vec::new(), Vec::new()], Vec::new());
         let logs = telemetry.access_logs.as_ref().map(|logs| {
@@ -183,18 +183,15 @@ impl AccessLog {
         if let Some(filter) = &filter {
             filter.collect_headers(needed);
         }
-        let parsed = match &log.format {
+        let format = match &log.format {
             Some(access_log::Format::Text(text)) => Some(LogFormat::text(text)),
             Some(access_log::Format::Json(json)) => Some(LogFormat::json(&json.fields)),
             Some(access_log::Format::Own(())) | None => None,
         };
-        let format = parsed.and_then(|parsed| ok_or_report(parsed, "access log format", problems));
         let collector = log.collector.as_ref().map(parse_collector);
         let collector = collector.and_then(|parsed| ok_or_report(parsed, "access log", problems));
-        let attributes = log.attributes.iter().filter_map(|(key, text)| {
-            let parsed = ok_or_report(LogFormat::text(text), key, problems)?;
-            Some((key.clone(), parsed))
-        });
+        let attributes = log.attributes.iter();
+        let attributes = attributes.map(|(key, text)| (key.clone(), LogFormat::text(text)));
         let attributes: Box<[_]> = attributes.collect();
         let formats = format
             .iter()

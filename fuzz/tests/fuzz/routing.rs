@@ -6,8 +6,11 @@
 
 use cluster::Event;
 use http::{HeaderMap, HeaderName, Method, Uri};
+use l7_rules::attributes::Connection;
 use l7_rules::route::session::UnixTime;
-use l7_rules::route::{DownstreamInfo, LocalAction, RouteAction, RouteRequest, Service, Table};
+use l7_rules::route::{
+    Arrival, DownstreamInfo, LocalAction, RouteAction, RouteRequest, Service, Table,
+};
 use model::Mesh;
 use model::index::Index;
 use model::output::xds::ResourceType;
@@ -60,7 +63,19 @@ fn outcome(service: &Service, port: u16, text: &str) -> String {
     let headers: HeaderMap = headers
         .map(|(name, value)| (name.parse::<HeaderName>().unwrap(), value.parse().unwrap()))
         .collect();
-    let identity = "spiffe://cluster.local/ns/shop/sa/client".parse().unwrap();
+    let connection = Connection {
+        node: Default::default(),
+        id: 1,
+        source: "192.0.2.7:4000".parse().unwrap(),
+        destination: ([10, 9, 0, 1], port).into(),
+        peer: Default::default(),
+        local_identity: "spiffe://cluster.local/ns/shop/sa/waypoint"
+            .parse()
+            .unwrap(),
+        server_name: None,
+        listener: None,
+        tls: None,
+    };
     let request = RouteRequest {
         method: &method,
         scheme: "http",
@@ -71,9 +86,11 @@ fn outcome(service: &Service, port: u16, text: &str) -> String {
         headers: &headers,
         claims: None,
         downstream: Some(DownstreamInfo {
-            remote: "192.0.2.7:4000".parse().unwrap(),
-            local: ([10, 9, 0, 1], port).into(),
-            identity: Some(&identity),
+            connection: &connection,
+            arrival: Arrival {
+                at: std::time::Instant::now(),
+                forwarded_client: None,
+            },
             version: http::Version::HTTP_11,
         }),
     };

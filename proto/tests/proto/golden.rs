@@ -905,6 +905,7 @@ fn waypoint_authorizers() {
                 path_prefix: text("/p"),
                 request_headers: vec![pattern("q")],
                 added_headers: vec![waypoint::AddedHeader {
+format: String::new(),
                     name: text("k"),
                     value: text("v"),
                 }],

@@ -58,17 +58,38 @@ impl Envoy {
     }
 
     /// Listens on `socket`, with these settings of the HTTP connection manager.
-    pub(crate) fn start(socket: &Path, mut manager: Value, clusters: &[Value]) -> Self {
+    pub(crate) fn start(socket: &Path, manager: Value, clusters: &[Value]) -> Self {
+        Self::start_with(socket, None, manager, clusters)
+    }
+
+    /// `tls` is the listener's `DownstreamTlsContext`.
+    pub(crate) fn start_with(
+        socket: &Path,
+        tls: Option<Value>,
+        mut manager: Value,
+        clusters: &[Value],
+    ) -> Self {
         let types = "type.googleapis.com/envoy.extensions.filters";
         manager["@type"] =
             format!("{types}.network.http_connection_manager.v3.HttpConnectionManager").into();
         manager["stat_prefix"] = "test".into();
         let router = json!({"@type": format!("{types}.http.router.v3.Router")});
         manager["http_filters"] = json!([{"name": "router", "typed_config": router}]);
-        let config = json!({"static_resources": {"clusters": clusters, "listeners": [{
+        let mut listener = json!({
             "address": {"pipe": {"path": socket}},
             "filter_chains": [{"filters": [{"name": "http", "typed_config": manager}]}],
-        }]}});
+        });
+        if let Some(mut tls) = tls {
+            tls["@type"] = "type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.DownstreamTlsContext".into();
+            listener["filter_chains"][0]["transport_socket"] =
+                json!({"name": "tls", "typed_config": tls});
+            let inspector =
+                json!({"@type": format!("{types}.listener.tls_inspector.v3.TlsInspector")});
+            listener["listener_filters"] =
+                json!([{"name": "inspector", "typed_config": inspector}]);
+        }
+
+        let config = json!({"static_resources": {"clusters": clusters, "listeners": [listener]}});
         #[expect(clippy::disallowed_methods, reason = "the test's only setting")]
         let binary = std::env::var_os("ENVOY").expect("ENVOY must name Envoy's binary");
         let mut command = Command::new(binary);

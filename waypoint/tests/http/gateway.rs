@@ -15,3 +15,4 @@ mod load_balancers;
 mod policies;
 mod requests;
 mod tls;
+mod variables;

@@ -255,8 +255,8 @@ impl Connection for DownstreamConnection {
         let normalization = self.proxy.state.read().settings.as_ref()?.normalization;
         let uri = retarget(edited, &mut head, normalization).ok()?;
 
-        let request =
-            routing::route_request(self, &head, &uri, facts.summary.progress.claims.as_deref());
+        let claims = facts.summary.progress.claims.as_deref();
+        let request = routing::route_request(self, &head, &uri, claims, None);
         routing::preview(self, &request, facts.route_seed)
     }
 }

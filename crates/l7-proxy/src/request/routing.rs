@@ -6,7 +6,7 @@ use std::sync::Arc;
 use http::request::Parts;
 use l7_rules::attributes::Route;
 use l7_rules::gateway::MatchedRoute;
-use l7_rules::route::{DownstreamInfo, Port, RouteAction, RouteRequest, Table};
+use l7_rules::route::{Arrival, DownstreamInfo, Port, RouteAction, RouteRequest, Table};
 use rand::rngs::SmallRng;
 use rand::{Rng, SeedableRng as _};
 use serde_json::{Map, Value};
@@ -15,12 +15,13 @@ use super::uri::NormalizedUri;
 use super::{ingress, now};
 use crate::downstream::DownstreamConnection;
 
-/// What routes match on.
+/// What routes match on. Without `arrival`, headers with variables are omitted.
 pub(super) fn route_request<'r>(
     downstream: &'r DownstreamConnection,
     head: &'r Parts,
     uri: &'r NormalizedUri,
     claims: Option<&'r Map<String, Value>>,
+    arrival: Option<Arrival>,
 ) -> RouteRequest<'r> {
     let https_port = ingress::forwarded_https_port(downstream, &head.headers, &uri.authority);
     RouteRequest {
@@ -32,10 +33,9 @@ pub(super) fn route_request<'r>(
         query: uri.query.as_deref(),
         headers: &head.headers,
         claims,
-        downstream: Some(DownstreamInfo {
-            remote: downstream.peer.addr,
-            local: downstream.tracked.attrs().destination,
-            identity: downstream.peer.identity.as_ref(),
+        downstream: arrival.map(|arrival| DownstreamInfo {
+            connection: downstream,
+            arrival,
             version: head.version,
         }),
     }

@@ -10,7 +10,7 @@ mod tap_capture;
 mod telemetry_api;
 
 use std::hash::{Hash, Hasher};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -20,6 +20,7 @@ use hbone::wire::DisplayAddr;
 use http::{HeaderMap, HeaderName, StatusCode, header, request};
 use hyper::body::Frame;
 use l7_rules::attributes::{Progress, UpstreamSocket};
+use l7_rules::route::Arrival;
 use l7_rules::telemetry::{EvaluatedOverrides, MetricOverrides};
 use metrics::{Counter, Histogram};
 use ops::metrics::{HandleCache, Metrics, namespace_of};
@@ -292,6 +293,8 @@ pub(crate) struct RequestRecord {
     request_id: Option<Box<str>>,
     user_agent: Option<Box<str>>,
     forwarded_for: Option<Box<str>>,
+    /// The client, if trusted proxies report another address than the connection's.
+    pub(crate) forwarded_client: Option<IpAddr>,
     route: Option<Arc<str>>,
     /// Why the request has failed.
     cause: Option<Box<Cause>>,
@@ -358,6 +361,7 @@ impl RequestRecord {
             request_id: text(&REQUEST_ID),
             user_agent: text(&header::USER_AGENT),
             forwarded_for: text(&FORWARDED_FOR),
+            forwarded_client: None,
             route: None,
             cause: None,
             decision: DecisionLog::default(),
@@ -390,6 +394,13 @@ impl RequestRecord {
 
     pub(crate) fn started_at(&self) -> Instant {
         self.started_at
+    }
+
+    pub(crate) fn arrival(&self) -> Arrival {
+        Arrival {
+            at: self.started_at,
+            forwarded_client: self.forwarded_client,
+        }
     }
 
     /// The counters of the request body received so far.

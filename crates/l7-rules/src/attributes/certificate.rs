@@ -2,6 +2,7 @@
 //! Describes a TLS session in attributes, and a client's certificate in `x-forwarded-client-cert`.
 
 use ::attributes::TlsField;
+use ::attributes::format::CertificatePart;
 use aws_lc_rs::digest::{SHA256, digest};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD;
@@ -76,10 +77,31 @@ fn first_name(certificate: &X509Certificate<'_>, kind: &str) -> Option<String> {
     Some(name.to_owned())
 }
 
+fn all_names(certificate: &X509Certificate<'_>, kind: &str) -> Option<String> {
+    let of_kind = names(certificate)?
+        .into_iter()
+        .filter(|(other, _)| *other == kind);
+    Some(Vec::from_iter(of_kind.map(|(_, name)| name)).join(","))
+}
+
+fn hexadecimal(bytes: &[u8]) -> String {
+    String::from_iter(bytes.iter().map(|byte| format!("{byte:02x}")))
+}
+
 impl Certificate {
     fn digest(&self) -> String {
-        let hash = digest(&SHA256, &self.der);
-        String::from_iter(hash.as_ref().iter().map(|byte| format!("{byte:02x}")))
+        hexadecimal(digest(&SHA256, &self.der).as_ref())
+    }
+
+    pub(crate) fn get(&self, part: CertificatePart) -> Option<String> {
+        let certificate = parse(&self.der)?;
+        match part {
+            CertificatePart::UrlEncodedPem => Some(self.url_encoded_pem()),
+            CertificatePart::Uris => all_names(&certificate, "URI"),
+            CertificatePart::DnsNames => all_names(&certificate, "DNS"),
+            CertificatePart::Issuer => Some(distinguished_name(certificate.issuer())),
+            CertificatePart::Serial => Some(hexadecimal(&certificate.serial.to_bytes_be())),
+        }
     }
 
     /// `x-forwarded-client-cert`, with the fields that Istio's gateways set. `None` if the certificate cannot be parsed, or

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The value of each attribute for one request or TCP connection.
 
+use std::net::IpAddr;
 use std::time::{Duration, SystemTime};
 
 use ::attributes::{
@@ -19,6 +20,8 @@ pub struct Stream<'a> {
     pub connection: &'a Connection,
     pub progress: &'a Progress,
     pub properties: Option<&'a Properties>,
+    /// The client, if trusted proxies report another address than the connection's.
+    pub forwarded_client: Option<IpAddr>,
     pub started: SystemTime,
     /// Set once it has ended.
     pub duration: Option<Duration>,
@@ -55,6 +58,7 @@ impl<'a> Stream<'a> {
             connection,
             progress,
             properties: None,
+            forwarded_client: None,
             started: SystemTime::now(),
             duration: None,
             scheme: None,

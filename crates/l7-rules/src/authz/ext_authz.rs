@@ -24,6 +24,7 @@ use proto::waypoint as wire;
 
 pub use self::check_result::{CheckError, CheckResult, DeniedResponse, HeaderMutations};
 use self::http::HttpCheckConfig;
+use crate::route::RouteRequest;
 
 /// Maximum bytes read from the body of an authorizer's response.
 pub const MAX_RESPONSE_BYTES: usize = 1 << 20;
@@ -94,6 +95,8 @@ pub struct CheckInput<'r> {
     pub source: CheckPeer<'r>,
     pub destination: CheckPeer<'r>,
     pub time: SystemTime,
+    /// The same request, for the variables in added headers.
+    pub variables: Option<&'r RouteRequest<'r>>,
 }
 
 /// The part of a request body that is included in a check.

@@ -12,7 +12,6 @@
 pub(crate) mod cors;
 pub(crate) mod headers;
 pub(crate) mod location;
-mod template;
 
 pub(crate) use cors::Cors;
 pub(crate) use headers::HeaderEdit;

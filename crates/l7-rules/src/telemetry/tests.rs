@@ -109,7 +109,7 @@ fn a_format_reads_any_attribute() {
         ),
     ] {
         assert_eq!(
-            LogFormat::text(format).unwrap().render(&attrs(&facts())),
+            LogFormat::text(format).render(&attrs(&facts())),
             line,
             "{format}"
         );
@@ -242,7 +242,7 @@ fn malformed_expressions_are_rejected() {
 fn text_format_matches_envoy() {
     let facts = facts();
     let check = |format: &str, line: &str| {
-        let format = LogFormat::text(format).unwrap();
+        let format = LogFormat::text(format);
         assert_eq!(format.render(&attrs(&facts)), line);
     };
     check(
@@ -275,9 +275,7 @@ fn json_format_keeps_numbers_and_uses_null_for_missing_values() {
         ("fixed", "a\"b"),
     ];
     let fields = fields.map(|(key, text)| (key.to_owned(), text.to_owned()));
-    let line = LogFormat::json(&fields.into())
-        .unwrap()
-        .render(&attrs(&facts()));
+    let line = LogFormat::json(&fields.into()).render(&attrs(&facts()));
     assert_eq!(
         line,
         r#"{"code":503,"fixed":"a\"b","local":null,"who":"ann from 10.0.0.1"}"#
@@ -285,36 +283,49 @@ fn json_format_keeps_numbers_and_uses_null_for_missing_values() {
 }
 
 #[test]
-fn unknown_operator_is_named_in_the_error() {
-    for format in [
-        "%NOPE%",
-        "%REQ(a b)%",
-        "%REQ%",
-        "%RESPONSE_CODE(x)%",
-        "%REQ(X):y%",
-        "%REQ(X",
-    ] {
-        assert!(LogFormat::text(format).is_err(), "{format}");
-    }
-    let error = LogFormat::text("a %NOPE% b").unwrap_err();
-    assert_eq!(error, "unknown operator %NOPE%");
+fn an_unsupported_variable_has_no_value() {
+    let line = LogFormat::text("%NOPE% %RESPONSE_CODE%").render(&attrs(&facts()));
+    assert_eq!(line, "- 503");
 }
 
 #[test]
-fn invalid_filter_and_format_fall_back_to_the_defaults() {
+fn start_time_takes_a_format() {
+    let format = "%START_TIME(%s.%6f|%a, %d %b %Y %T %Z|%FT%H:%M:%E3S%Ez)%";
+    assert_eq!(
+        LogFormat::text(format).render(&attrs(&facts())),
+        "951827696.789000|Tue, 29 Feb 2000 12:34:56 UTC|2000-02-29T12:34:56.789+00:00"
+    );
+}
+
+#[test]
+fn the_remote_address_is_the_one_that_trusted_proxies_report() {
+    let facts = facts();
+    let attrs = Stream {
+        forwarded_client: Some([192, 0, 2, 7].into()),
+        ..attrs(&facts)
+    };
+    let format = LogFormat::text("%DOWNSTREAM_REMOTE_ADDRESS% %DOWNSTREAM_DIRECT_REMOTE_ADDRESS%");
+    assert_eq!(format.render(&attrs), "192.0.2.7:0 10.0.0.1:1234");
+}
+
+#[test]
+fn an_invalid_filter_is_ignored() {
     let wire = wire::Telemetry {
         access_logs: Some(wire::AccessLogs {
             each: vec![wire::AccessLog {
                 filter: Some(wire::Expression::default()),
-                format: Some(access_log::Format::Text("%NOPE%".into())),
+                format: Some(access_log::Format::Text("%RESPONSE_CODE%".into())),
                 ..wire::AccessLog::default()
             }],
         }),
         ..wire::Telemetry::default()
     };
     let (telemetry, problems) = Telemetry::compile(&wire);
-    assert_eq!(problems.len(), 2, "{problems:?}");
-    assert_eq!(telemetry.log_entries(&attrs(&facts())), [LogEntry::Builtin]);
+    assert_eq!(problems.len(), 1, "{problems:?}");
+    assert_eq!(
+        telemetry.log_entries(&attrs(&facts())),
+        [LogEntry::Line("503".into())]
+    );
 }
 
 #[test]
@@ -346,7 +357,7 @@ fn tcp_connection_is_logged_without_http_attributes() {
     };
     let line =
         LogFormat::text("%REQ(:METHOD)% %REQ(:PATH)% %PROTOCOL% %RESPONSE_CODE% %BYTES_SENT%");
-    assert_eq!(line.unwrap().render(&attrs), "- - - 0 70");
+    assert_eq!(line.render(&attrs), "- - - 0 70");
     let code = call(
         Operation::Less,
         [operand(Known::ResponseCode, ""), number(500.0)],
@@ -472,8 +483,6 @@ fn the_tag_values_of_one_request_have_a_total_limit() {
 proptest! {
     #[test]
     fn arbitrary_formats_do_not_panic(format in "[%A-Z_():?a-z0-9é ]{0,40}") {
-        if let Ok(format) = LogFormat::text(&format) {
-            let _ = format.render(&attrs(&facts()));
-        }
+        let _ = LogFormat::text(&format).render(&attrs(&facts()));
     }
 }

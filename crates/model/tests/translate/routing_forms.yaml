@@ -69,7 +69,7 @@ spec:
     headers:
       request:
         remove: [x-both]
-        set: {x-both: a, x-real-ip: "%DOWNSTREAM_REMOTE_ADDRESS_WITHOUT_PORT%", x-start: "t=%START_TIME%"}
+        set: {x-both: a, x-real-ip: "%DOWNSTREAM_REMOTE_ADDRESS_WITHOUT_PORT%", x-start: "t=%UNIQUE_ID%"}
         add: {x-both: b}
       response: {set: {x-echo: "%REQ(:METHOD)% %REQ(x-in)% 100%%"}}
     route: [{destination: {host: app}}]

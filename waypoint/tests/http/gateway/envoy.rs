@@ -1,35 +1,22 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Differential test: a VirtualService's rewrites and redirects at a gateway, and the routes that Istio makes of them in Envoy.
+//! Differential test: a VirtualService's rewrites, redirects and headers at a gateway, and the routes that Istio makes of them in Envoy.
 //!
 //! Run by `ENVOY=/path/to/envoy .ci/full envoy`.
 
 use std::net::SocketAddr;
 use std::path::Path;
+use std::sync::Arc;
 
 use serde_json::json;
+use tokio_rustls::TlsConnector;
 
 use super::fixture::{HttpClient, PORT, TestGateway, request};
-use super::manifests::configure;
+use super::manifests::{ISTIO_GATEWAY, configure};
+use super::variables::{FORMATS, Scene, values};
 use crate::envoy::Envoy;
 use crate::harness::{application, with_timeout};
 
-const MANIFESTS: &str = r"
-apiVersion: gateway.networking.k8s.io/v1
-kind: Gateway
-metadata: {name: wp, namespace: shop}
-spec: {gatewayClassName: istio, listeners: [{name: unused, port: 18081, protocol: HTTP}]}
----
-apiVersion: v1
-kind: Pod
-metadata: {name: wp, namespace: shop, labels: {gateway.networking.k8s.io/gateway-name: wp, app: edge}}
-spec: {nodeName: n, serviceAccountName: wp-istio, containers: [{name: istio-proxy, env: [{name: PROXY_MODE, value: gateway}]}]}
-status: {phase: Running, podIP: 10.0.0.9, podIPs: [{ip: 10.0.0.9}]}
----
-apiVersion: networking.istio.io/v1
-kind: Gateway
-metadata: {name: edge, namespace: shop}
-spec: {selector: {app: edge}, servers: [{port: {number: 18080, protocol: HTTP}, hosts: ['*']}]}
----
+const ROUTE: &str = r"
 apiVersion: networking.istio.io/v1
 kind: VirtualService
 metadata: {name: web, namespace: shop}
@@ -83,12 +70,13 @@ fn envoy(socket: &Path, app: SocketAddr) -> Envoy {
         "use_remote_address": true,
         "route_config": {"virtual_hosts": [{"name": "all", "domains": ["*"], "routes": routes}]},
     });
+    Envoy::start(socket, manager, &[cluster(app)])
+}
 
+fn cluster(app: SocketAddr) -> serde_json::Value {
     let address = json!({"socket_address": {"address": app.ip(), "port_value": app.port()}});
     let endpoints = json!([{"lb_endpoints": [{"endpoint": {"address": address}}]}]);
-    let cluster =
-        json!({"name": "app", "load_assignment": {"cluster_name": "app", "endpoints": endpoints}});
-    Envoy::start(socket, manager, &[cluster])
+    json!({"name": "app", "load_assignment": {"cluster_name": "app", "endpoints": endpoints}})
 }
 
 async fn exchange(client: &mut HttpClient, target: &str) -> Outcome {
@@ -122,7 +110,7 @@ async fn a_gateway_rewrites_and_redirects_as_envoy_does() {
     let app = application("app").await;
     let mut gateway = TestGateway::new().await;
     gateway.env.add_service("app", &[app]);
-    configure(&mut gateway, &[MANIFESTS]).await;
+    configure(&mut gateway, &[ISTIO_GATEWAY, ROUTE]).await;
     let mut via_gateway = HttpClient::new(gateway.connect(PORT).await).await;
 
     let directory = tempfile::tempdir().unwrap();
@@ -139,4 +127,46 @@ async fn a_gateway_rewrites_and_redirects_as_envoy_does() {
             "{target}"
         );
     }
+}
+
+#[tokio::test]
+#[ignore = "needs Envoy: ENVOY names its binary"]
+async fn a_gateway_fills_in_variables_as_envoy_does() {
+    let scene = Scene::new().await;
+    let headers = FORMATS.iter().enumerate();
+    let headers =
+        headers.map(|(n, format)| json!({"header": {"key": format!("x-{n}"), "value": format}}));
+    let route = json!({
+        "match": {"prefix": "/"},
+        "route": {"cluster": "app"},
+        "request_headers_to_add": Vec::from_iter(headers),
+    });
+    let manager = json!({
+        "use_remote_address": true,
+        "xff_num_trusted_hops": 1,
+        "route_config": {"virtual_hosts": [{"name": "all", "domains": ["*"], "routes": [route]}]},
+    });
+    let tls = json!({
+        "require_client_certificate": true,
+        "common_tls_context": {
+            "tls_certificates": [{
+                "certificate_chain": {"inline_string": scene.server.chain},
+                "private_key": {"inline_string": scene.server.key},
+            }],
+            "validation_context": {"trusted_ca": {"inline_string": scene.ca.pem}},
+        },
+    });
+
+    let directory = tempfile::tempdir().unwrap();
+    let socket = directory.path().join("envoy");
+    let mut envoy = Envoy::start_with(&socket, Some(tls), manager, &[cluster(scene.app)]);
+    let stream = with_timeout(envoy.connect(&socket)).await;
+    let connector = TlsConnector::from(Arc::new(scene.client.clone()));
+    let handshake = connector.connect("a.test".try_into().unwrap(), stream);
+    let mut expected = values(with_timeout(handshake).await.unwrap()).await;
+
+    // Of most repeated headers, Envoy shows only the first line. An authorizer must see all that the backend gets.
+    let first = expected.insert("%REQ(x-twice)%", Some("a,b".to_owned()));
+    assert_eq!(first.flatten().as_deref(), Some("a"));
+    assert_eq!(scene.values_at_gateway().await, expected);
 }

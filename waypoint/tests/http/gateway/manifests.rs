@@ -26,6 +26,25 @@ metadata: {name: wp, namespace: shop}
 spec: {gatewayClassName: istio, listeners: [{name: http, port: 18080, protocol: HTTP}]}
 ";
 
+/// The Istio Gateway `edge`, with a server for all hosts on the fixture's first port.
+pub(super) const ISTIO_GATEWAY: &str = "
+apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {name: wp, namespace: shop}
+spec: {gatewayClassName: istio, listeners: [{name: unused, port: 18081, protocol: HTTP}]}
+---
+apiVersion: v1
+kind: Pod
+metadata: {name: wp, namespace: shop, labels: {gateway.networking.k8s.io/gateway-name: wp, app: edge}}
+spec: {nodeName: n, serviceAccountName: wp-istio, containers: [{name: istio-proxy, env: [{name: PROXY_MODE, value: gateway}]}]}
+status: {phase: Running, podIP: 10.0.0.9, podIPs: [{ip: 10.0.0.9}]}
+---
+apiVersion: networking.istio.io/v1
+kind: Gateway
+metadata: {name: edge, namespace: shop}
+spec: {selector: {app: edge}, servers: [{port: {number: 18080, protocol: HTTP}, hosts: ['*']}]}
+";
+
 /// An HTTPRoute at the fixture's Gateway.
 pub(super) fn route(rules: &str) -> String {
     format!(
@@ -38,8 +57,8 @@ spec: {{parentRefs: [{{name: wp}}], rules: {rules}}}
     )
 }
 
-/// Returns once the listeners are open.
-pub(super) async fn configure(gateway: &mut TestGateway, manifests: &[&str]) {
+/// Returns the listeners once they are open.
+pub(super) async fn configure(gateway: &mut TestGateway, manifests: &[&str]) -> wire::Gateway {
     let text = [&[SERVICES], manifests].concat().join("\n---\n");
     let mesh = model::Mesh {
         cluster_id: "c".into(),
@@ -81,5 +100,7 @@ pub(super) async fn configure(gateway: &mut TestGateway, manifests: &[&str]) {
             _ => {}
         }
     }
-    gateway.configure(&listeners.expect("a Gateway")).await;
+    let listeners = listeners.expect("a Gateway");
+    gateway.configure(&listeners).await;
+    listeners
 }

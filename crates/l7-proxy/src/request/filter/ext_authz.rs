@@ -36,7 +36,7 @@ use crate::request::outgoing::OutgoingHead;
 use crate::request::reply::LocalReply;
 use crate::request::target::UpstreamTarget;
 use crate::request::uri::NormalizedUri;
-use crate::request::{ClientRequest, RequestContext};
+use crate::request::{ClientRequest, RequestContext, routing};
 use crate::telemetry::ExtAuthzResult;
 
 /// Stands for the authorizers of all routes in metrics, so that no namespace can use up the series.
@@ -382,7 +382,10 @@ impl RequestContext<'_> {
         let DownstreamConnection { proxy, peer, .. } = &**self.downstream;
         let path = uri.path_and_query();
         let path = path.map_err(|_| CheckError::Encode("invalid path"))?;
+        let arrival = Some(self.record.arrival());
+        let variables = routing::route_request(self.downstream, head, uri, None, arrival);
         let call = config.encode(&CheckInput {
+            variables: Some(&variables),
             head,
             authority: &uri.authority,
             path_and_query: path.as_str(),

@@ -126,6 +126,7 @@ impl RequestRecord {
         let [request_headers, response_headers] = &state.headers;
         Some(Stream {
             properties: Some(&state.properties),
+            forwarded_client: self.forwarded_client,
             started: SystemTime::now()
                 .checked_sub(duration)
                 .unwrap_or(UNIX_EPOCH),

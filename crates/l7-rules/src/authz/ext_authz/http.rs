@@ -2,6 +2,7 @@
 //! ext_authz over HTTP. The check uses the request's own method and path. Status 200 allows, 1xx and 5xx are errors,
 //! and any other status denies.
 
+use ::attributes::format::Use;
 use bytes::Bytes;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::uri::PathAndQuery;
@@ -14,6 +15,7 @@ use super::{
     is_reserved_header,
 };
 use crate::authz::rbac::{Case, Pattern};
+use crate::format::Format;
 
 const HEADERS_TO_REMOVE: HeaderName = HeaderName::from_static("x-envoy-auth-headers-to-remove");
 
@@ -23,8 +25,8 @@ pub(super) struct HttpCheckConfig {
     path_prefix: Box<str>,
     /// The client's headers that the check includes, besides `Authorization`.
     request_headers: HeaderNameMatcher,
-    /// Fixed headers that are set on every check (Istio's `includeAdditionalHeadersInCheck`).
-    additional_headers: Box<[(HeaderName, HeaderValue)]>,
+    /// Headers that are set on every check (Istio's `includeAdditionalHeadersInCheck`).
+    additional_headers: Box<[(HeaderName, AddedValue)]>,
     /// The authorizer's response headers that are set on an allowed request to the upstream.
     upstream_on_allow: HeaderNameMatcher,
     /// The authorizer's response headers that a denied client receives. `None`: all of them.
@@ -35,6 +37,12 @@ pub(super) struct HttpCheckConfig {
     is_gateway_api: bool,
     /// The request headers that only the authorizer may set.
     reserved_for_authorizer: Box<[HeaderName]>,
+}
+
+#[derive(Debug)]
+enum AddedValue {
+    Fixed(HeaderValue),
+    Formatted(Format),
 }
 
 /// Matches header names, ignoring case. Reuses the string matcher of RBAC, which has the same exact, prefix and suffix
@@ -60,7 +68,13 @@ impl HttpCheckConfig {
         let additional = http.added_headers.iter().map(|added| {
             let (name, value) = (added.name.parse::<HeaderName>(), added.value.parse());
             match (name, value) {
-                (Ok(name), Ok(value)) => Ok((name, value)),
+                (Ok(name), Ok(value)) => Ok(match &*added.format {
+                    "" => (name, AddedValue::Fixed(value)),
+                    text => (
+                        name,
+                        AddedValue::Formatted(Format::compile(text, Use::Header)),
+                    ),
+                }),
                 _ => Err(format!("{:?} is not a valid header", added.name)),
             }
         });
@@ -105,7 +119,18 @@ impl HttpCheckConfig {
             }
         }
         for (name, value) in &self.additional_headers {
-            headers.insert(name, value.clone());
+            let value = match value {
+                AddedValue::Fixed(value) => Some(value.clone()),
+                AddedValue::Formatted(format) => input
+                    .variables
+                    .and_then(|request| request.header_value(format)),
+            };
+
+            // The authorizer would take the client's value for the proxy's.
+            match value.filter(|value| !value.is_empty()) {
+                Some(value) => headers.insert(name, value),
+                None => headers.remove(name),
+            };
         }
         headers.insert(header::HOST, host);
         let mut body = Bytes::new();

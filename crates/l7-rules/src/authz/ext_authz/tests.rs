@@ -70,6 +70,7 @@ fn encode_check(
             ..peer
         },
         time: SystemTime::UNIX_EPOCH + Duration::from_secs(3),
+        variables: None,
     };
     config.encode(&input).unwrap()
 }
@@ -160,6 +161,7 @@ fn http_check_includes_only_configured_headers() {
         http.path_prefix = "/check".into();
         http.request_headers = names(&["x-told-*", "cookie", "content-length", "connection"]);
         http.added_headers = vec![wire::AddedHeader {
+            format: String::new(),
             name: "x-mesh".into(),
             value: "m".into(),
         }];

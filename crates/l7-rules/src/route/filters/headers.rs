@@ -5,19 +5,22 @@
 
 use std::collections::HashSet;
 
+use ::attributes::format::Use;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
+use proto::waypoint::header_template::part::Kind;
+use proto::waypoint::header_template::{Part, Variable};
 
-use super::template::Template;
+use crate::format::Format;
 use crate::route::RouteRequest;
 use crate::validate;
 
 /// A compiled header modifier. No header appears twice.
-#[derive(Debug, Clone, Default)]
+#[derive(Debug, Default)]
 pub(crate) struct HeaderEdit {
     set: Box<[(HeaderName, HeaderValue)]>,
     add: Box<[(HeaderName, HeaderValue)]>,
     remove: Box<[HeaderName]>,
-    templates: Box<[(HeaderName, Template)]>,
+    templates: Box<[(HeaderName, Format)]>,
 }
 
 /// Why a header modifier is invalid.
@@ -77,9 +80,12 @@ impl HeaderEdit {
         }
         let templates = edit.templates.iter().map(|wire| {
             let name = modifiable_header(&wire.name)?;
-            let template = Template::compile(&wire.parts)
-                .ok_or_else(|| HeaderEditError::Variable(name.clone()))?;
-            Ok((name, template))
+            let text = match &*wire.format {
+                "" => wire.parts.iter().map(format_of_part).collect(),
+                text => Some(text.to_owned()),
+            };
+            let text = text.ok_or_else(|| HeaderEditError::Variable(name.clone()))?;
+            Ok((name, Format::compile(&text, Use::Header)))
         });
         Ok(Self {
             templates: templates.collect::<Result<_, _>>()?,
@@ -105,9 +111,21 @@ impl HeaderEdit {
     pub(super) fn expand(&self, request: &RouteRequest<'_>) -> Box<[(HeaderName, HeaderValue)]> {
         let templates = self.templates.iter();
         templates
-            .filter_map(|(name, template)| Some((name.clone(), template.expand(request)?)))
+            .filter_map(|(name, format)| Some((name.clone(), request.header_value(format)?)))
             .collect()
     }
+}
+
+/// A control plane of release 0.2 sends a value only in parts. Its remote address is the direct one.
+fn format_of_part(part: &Part) -> Option<String> {
+    Some(match part.kind.as_ref()? {
+        Kind::Text(text) => text.replace('%', "%%"),
+        Kind::RequestHeader(name) => format!("%REQ({name})%"),
+        Kind::Variable(number) => {
+            let name = Variable::try_from(*number).ok()?.as_str_name();
+            format!("%{}%", name.replace("_REMOTE_", "_DIRECT_REMOTE_"))
+        }
+    })
 }
 
 pub(super) fn append(headers: &mut HeaderMap, added: &[(HeaderName, HeaderValue)]) {

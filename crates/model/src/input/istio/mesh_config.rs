@@ -218,7 +218,7 @@ pub fn parse_text(config_map: &str, text: &str) -> Result<MeshConfig, Problem> {
             .as_ref()
             .is_some_and(|topology| topology.proxy_protocol.is_some()),
         trusted_hops: topology.map_or(0, |topology| topology.num_trusted_proxies),
-        providers: providers::parse(raw.extension_providers),
+        providers: providers::parse(raw.extension_providers, &mut settings.problems),
         discovery_selectors,
         service_scope: service_scope.unwrap_or_default(),
         settings,

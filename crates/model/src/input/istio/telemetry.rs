@@ -18,7 +18,7 @@ use proto::waypoint as wire;
 pub(crate) use self::defaults::{default_format, defaults};
 pub(crate) use self::merge::{connection_logs, merge};
 pub(crate) use self::parse::parse;
-pub(crate) use self::provider::{Sink, lookup_sink, parse_provider};
+pub(crate) use self::provider::{Sink, ignored_settings, lookup_sink, parse_provider};
 use crate::input::istio::target_refs::Target;
 use crate::object::{Labels, Problem};
 

@@ -8,6 +8,10 @@ mod ext_authz;
 use proto::waypoint as wire;
 use serde_json::{Map, Value};
 
+use super::field;
+use crate::input::istio::telemetry;
+use crate::object::Problem;
+
 /// A named extension provider.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct Provider {
@@ -45,7 +49,9 @@ pub(crate) struct Backend {
 }
 
 /// Parses the provider list. A duplicate name makes that provider unusable.
-pub(super) fn parse(raw: Vec<Value>) -> Vec<Provider> {
+///
+/// What a usable provider does not apply is added to `problems`.
+pub(super) fn parse(raw: Vec<Value>, problems: &mut Vec<Problem>) -> Vec<Provider> {
     let mut providers: Vec<Provider> = Vec::with_capacity(raw.len());
     for (position, value) in raw.into_iter().enumerate() {
         let mut fields = match value {
@@ -64,7 +70,12 @@ pub(super) fn parse(raw: Vec<Value>) -> Vec<Provider> {
             existing.kind = Err("is defined more than once".to_owned());
             continue;
         }
-        let kind = parse_kind(&name, fields);
+        let mut ignored = Vec::new();
+        let kind = parse_kind(&name, fields, &mut ignored);
+        problems.extend(ignored.into_iter().map(|problem| {
+            let path = format!("extensionProviders[{position}].{}", problem.field);
+            Problem::new(field(&path), problem.reason)
+        }));
         if let Err(reason) = &kind {
             tracing::warn!(
                 provider = name,
@@ -77,7 +88,11 @@ pub(super) fn parse(raw: Vec<Value>) -> Vec<Provider> {
     providers
 }
 
-fn parse_kind(name: &str, mut fields: Map<String, Value>) -> Result<ProviderKind, String> {
+fn parse_kind(
+    name: &str,
+    mut fields: Map<String, Value>,
+    ignored: &mut Vec<Problem>,
+) -> Result<ProviderKind, String> {
     // Beside another kind, a null is an absent field.
     if fields.len() > 1 {
         fields.retain(|_, value| !value.is_null());
@@ -96,23 +111,29 @@ fn parse_kind(name: &str, mut fields: Map<String, Value>) -> Result<ProviderKind
         _ => return Err(format!("{key} is not an object")),
     };
     let with_prefix = |reason: String| format!("{key}.{reason}");
-    match key.as_str() {
+    let kind = match key.as_str() {
         "envoyExtAuthzGrpc" => ext_authz::grpc(name, settings)
             .map(|authorizer| ProviderKind::Authorizer(Box::new(authorizer)))
             .map_err(with_prefix),
-        "envoyExtAuthzHttp" => ext_authz::http(name, settings)
+        "envoyExtAuthzHttp" => ext_authz::http(name, settings, ignored)
             .map(|authorizer| ProviderKind::Authorizer(Box::new(authorizer)))
             .map_err(with_prefix),
         _ => {
             let service = settings.get("service");
             let backend = service.map(|service| parse_backend(Some(service), settings.get("port")));
+            ignored.extend(telemetry::ignored_settings(&settings));
             Ok(ProviderKind::Other {
                 backend: backend.transpose().map_err(with_prefix)?,
-                key,
+                key: key.clone(),
                 settings,
             })
         }
+    };
+
+    for problem in ignored {
+        problem.field = format!("{key}.{}", problem.field);
     }
+    kind
 }
 
 /// Parses `service` (`[namespace/]host`) and `port`.

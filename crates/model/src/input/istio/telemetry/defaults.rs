@@ -6,7 +6,7 @@ use std::collections::BTreeMap;
 use proto::waypoint::JsonFormat;
 use proto::waypoint::access_log::Format;
 
-use super::provider::ENVOY;
+use super::provider::{ENVOY, unsupported_variables};
 use super::{AccessLogging, ProviderRef, Signal, Telemetry, TelemetryScope, Tracing, TrafficMode};
 use crate::input::istio::mesh_config::{Encoding, Settings, field};
 use crate::object::Problem;
@@ -98,6 +98,12 @@ pub(crate) fn defaults(settings: &Settings, problems: &mut Vec<Problem>) -> Opti
 
 /// The format of the built-in provider `envoy`; None for Istio's default text format.
 pub(crate) fn default_format(settings: &Settings, problems: &mut Vec<Problem>) -> Option<Format> {
+    let format = configured_format(settings, problems)?;
+    problems.extend(unsupported_variables(&field("accessLogFormat"), &format));
+    Some(format)
+}
+
+fn configured_format(settings: &Settings, problems: &mut Vec<Problem>) -> Option<Format> {
     let custom = settings.access_log_format.as_deref();
     if settings.access_log_encoding == Encoding::Text {
         return custom.map(|text| Format::Text(text.trim_end_matches('\n').to_owned()));

@@ -3,11 +3,14 @@
 
 use std::collections::BTreeMap;
 
+use attributes::format::Use;
 use proto::waypoint as wire;
 use proto::waypoint::access_log::Format;
 use serde_json::{Map, Value};
 
 use super::{ProviderRef, Signal};
+use crate::input::route::values::check_regex;
+use crate::object::Problem;
 
 /// Istio's built-in provider for access logs on standard output, in Envoy's format.
 pub(super) const ENVOY: &str = "envoy";
@@ -129,6 +132,34 @@ pub(crate) fn parse_provider(
             }))
         }
         _ => Err(format!("is of kind {key}, which waypoints can't send to")),
+    }
+}
+
+/// What a provider's settings ask for in vain.
+pub(crate) fn ignored_settings(settings: &Map<String, Value>) -> Vec<Problem> {
+    let (text, labels) = format(settings);
+    let mut problems = unsupported_variables("logFormat.text", &text);
+    let labels = Format::Json(wire::JsonFormat { fields: labels });
+    problems.extend(unsupported_variables("logFormat.labels", &labels));
+    problems
+}
+
+/// A problem for each variable of a log's format that never has a value.
+pub(super) fn unsupported_variables(field: &str, format: &Format) -> Vec<Problem> {
+    let check = |field: String, text: &str| {
+        let pieces = attributes::format::parse(text, Use::Log, check_regex);
+        let problems = attributes::format::unsupported(&pieces)
+            .map(|variable| Problem::new(&field, format!("{variable}, so it has no value")));
+        Vec::from_iter(problems)
+    };
+    match format {
+        Format::Own(()) => Vec::new(),
+        Format::Text(text) => check(field.to_owned(), text),
+        Format::Json(json) => {
+            let fields = json.fields.iter();
+            let problems = fields.flat_map(|(key, text)| check(format!("{field}[{key}]"), text));
+            problems.collect()
+        }
     }
 }
 

@@ -6,12 +6,14 @@
 
 use std::collections::BTreeMap;
 
+use attributes::format::{self, Piece, Use};
 use kinds::virtual_service as vs;
 use proto::waypoint as wire;
 use proto::waypoint::header_template::{Part, Variable, part};
 use proto::waypoint::http_filter::Kind;
 
 use crate::input::gateway_api::routes::filters::Side;
+use crate::input::route::values::check_regex;
 use crate::input::route::{Filter, RouteErrors, values};
 
 /// The maximum length of each list.
@@ -31,7 +33,7 @@ struct HeaderOps {
     name: String,
     clears: bool,
     literals: Vec<String>,
-    templates: Vec<Vec<Part>>,
+    templates: Vec<wire::HeaderTemplate>,
 }
 
 pub(super) fn parse(
@@ -124,20 +126,16 @@ fn modifier(
             ..HeaderOps::default()
         });
         change.clears |= list != "add";
-        match parse_template(value).as_deref() {
-            Ok([]) => {}
-            Ok(
-                [
-                    Part {
-                        kind: Some(part::Kind::Text(text)),
-                    },
-                ],
-            ) => change.literals.push(text.clone()),
-            Ok(parts) => change.templates.push(parts.to_vec()),
-            Err(variable) => warnings.add(
-                at,
-                format!("is ignored: the variable %{variable}% is not supported"),
-            ),
+        let pieces = format::parse(value, Use::Header, check_regex);
+        match (&*pieces, format::unsupported(&pieces).next()) {
+            (_, Some(variable)) => warnings.add(at, format!("is ignored: {variable}")),
+            ([], None) => {}
+            ([Piece::Text(text)], None) => change.literals.push(text.clone()),
+            (pieces, None) => change.templates.push(wire::HeaderTemplate {
+                name: change.name.clone(),
+                parts: released_parts(pieces).unwrap_or_default(),
+                format: value.to_owned(),
+            }),
         }
     }
     let mut modifier = wire::HeaderModifier::default();
@@ -148,10 +146,6 @@ fn modifier(
         templates,
     } in changes.into_values()
     {
-        let templates = templates.into_iter().map(|parts| wire::HeaderTemplate {
-            name: name.clone(),
-            parts,
-        });
         modifier.templates.extend(templates);
         let value = literals.join(",");
         match (clears, literals.is_empty()) {
@@ -164,59 +158,28 @@ fn modifier(
     modifier
 }
 
-/// Splits a value into text and variables. `%%` is a percent sign, and so is a `%` that begins no variable.
-///
-/// # Errors
-/// The first variable that is not supported.
-fn parse_template(value: &str) -> Result<Vec<Part>, &str> {
-    let (mut parts, mut text, mut rest) = (Vec::new(), String::new(), value);
-    while let Some((before, after)) = rest.split_once('%') {
-        text.push_str(before);
-        let Some(length) = variable_length(after) else {
-            text.push('%');
-            rest = after.strip_prefix('%').unwrap_or(after);
-            continue;
-        };
-        let name = &after[..length];
-        parts.extend((!text.is_empty()).then(|| part::Kind::Text(std::mem::take(&mut text))));
-        parts.push(variable(name).ok_or(name)?);
-        rest = &after[length + 1..];
-    }
-    text.push_str(rest);
-    parts.extend((!text.is_empty()).then_some(part::Kind::Text(text)));
-    Ok(parts
-        .into_iter()
-        .map(|kind| Part { kind: Some(kind) })
-        .collect())
-}
-
-/// The length of `NAME`, `NAME(argument)` or either with `:length`, if a `%` follows it.
-fn variable_length(text: &str) -> Option<usize> {
-    let is_name = |byte: &u8| byte.is_ascii_uppercase() || byte.is_ascii_digit() || *byte == b'_';
-    let mut end = text.bytes().take_while(is_name).count();
-    // Shorter ones are percent-encoded bytes.
-    if end < 3 || !text.starts_with(|first: char| first.is_ascii_uppercase()) {
-        return None;
-    }
-    if text[end..].starts_with('(') {
-        end = text.find(')')? + 1;
-    }
-    if let Some(digits) = text[end..].strip_prefix(':') {
-        end += 1 + digits.bytes().take_while(u8::is_ascii_digit).count();
-    }
-    text[end..].starts_with('%').then_some(end)
-}
-
-fn variable(text: &str) -> Option<part::Kind> {
-    if let Some(("REQ" | "REQUEST_HEADER", argument)) = text.split_once('(') {
-        let name = argument.strip_suffix(')')?.to_ascii_lowercase();
-        let is_header =
-            values::is_token(&name) || super::matching::PSEUDO_HEADERS.contains(&name.as_str());
-        return is_header.then_some(part::Kind::RequestHeader(name));
-    }
-    // The remote address is always the direct peer's.
-    let variable = Variable::from_str_name(&text.replacen("_DIRECT_", "_", 1))?;
-    Some(part::Kind::Variable(variable.into()))
+/// A value as proxies of release 0.2 take it. `None` if they lack one of its variables.
+fn released_parts(pieces: &[Piece<'_>]) -> Option<Vec<Part>> {
+    let kind = |piece: &Piece<'_>| match piece {
+        Piece::Text(text) => Some(part::Kind::Text(text.clone())),
+        Piece::Variable { text, .. } => match text.split_once('(') {
+            Some(("REQ" | "REQUEST_HEADER", argument)) => {
+                let name = argument.strip_suffix(')')?.to_ascii_lowercase();
+                let is_header = values::is_token(&name)
+                    || super::matching::PSEUDO_HEADERS.contains(&name.as_str());
+                is_header.then_some(part::Kind::RequestHeader(name))
+            }
+            _ => Variable::from_str_name(&text.replacen("_DIRECT_", "_", 1))
+                .map(|variable| part::Kind::Variable(variable.into())),
+        },
+        Piece::Unsupported(_) => None,
+    };
+    let parts = pieces.iter().map(|piece| {
+        Some(Part {
+            kind: Some(kind(piece)?),
+        })
+    });
+    parts.collect()
 }
 
 #[cfg(test)]
@@ -224,7 +187,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn a_value_is_split_into_text_and_variables() {
+    fn a_released_proxy_gets_only_the_variables_that_it_knows() {
         let render = |value| {
             let show = |part: &Part| match part.kind.clone().unwrap() {
                 part::Kind::Text(text) => text,
@@ -233,22 +196,20 @@ mod tests {
                     format!("<{}>", Variable::try_from(number).unwrap().as_str_name())
                 }
             };
-            parse_template(value).map(|parts| parts.iter().map(show).collect::<String>())
+            let parts = released_parts(&format::parse(value, Use::Header, check_regex));
+            parts.map(|parts| parts.iter().map(show).collect::<String>())
         };
         for (value, expected) in [
-            ("100%", Ok("100%")),
-            ("100%% of %%PROTOCOL%%", Ok("100% of %PROTOCOL%")),
-            ("caf%C3%A9", Ok("caf%C3%A9")),
-            ("a%PROTOCOL%%REQ(:PATH)%b", Ok("a<PROTOCOL><:path>b")),
+            ("1%%%PROTOCOL%%REQ(:PATH)%b", Some("1%<PROTOCOL><:path>b")),
             (
                 "%DOWNSTREAM_DIRECT_REMOTE_PORT%",
-                Ok("<DOWNSTREAM_REMOTE_PORT>"),
+                Some("<DOWNSTREAM_REMOTE_PORT>"),
             ),
-            ("t=%START_TIME(%s.%3f)%", Err("START_TIME(%s.%3f)")),
-            ("%REQ(a):10%", Err("REQ(a):10")),
-            ("%REQ(a?b)%", Err("REQ(a?b)")),
+            ("t=%START_TIME(%s.%3f)%", None),
+            ("%REQ(a):10%", None),
+            ("%REQ(a?b)%", None),
         ] {
-            assert_eq!(render(value), expected.map(str::to_owned), "{value}");
+            assert_eq!(render(value).as_deref(), expected, "{value}");
         }
     }
 }

@@ -2,6 +2,7 @@
 //! Parses the ext_authz providers `envoyExtAuthzGrpc` and `envoyExtAuthzHttp`. An unknown field might be a restriction,
 //! so it makes the provider unusable.
 
+use attributes::format::{self, Piece, Use};
 use http::{HeaderName, HeaderValue};
 use proto::waypoint as wire;
 use serde_json::{Map, Value};
@@ -10,6 +11,8 @@ use wire::pattern::Kind;
 
 use super::parse_backend;
 use crate::input::route;
+use crate::input::route::values::check_regex;
+use crate::object::Problem;
 
 /// Upper limit on the request body that is buffered for an ext_authz check.
 const MAX_BODY_BYTES: u32 = 1 << 20;
@@ -23,7 +26,11 @@ pub(super) fn grpc(name: &str, mut raw: Map<String, Value>) -> Result<wire::Auth
     })
 }
 
-pub(super) fn http(name: &str, mut raw: Map<String, Value>) -> Result<wire::Authorizer, String> {
+pub(super) fn http(
+    name: &str,
+    mut raw: Map<String, Value>,
+    ignored: &mut Vec<Problem>,
+) -> Result<wire::Authorizer, String> {
     let authorizer = common(name, &mut raw)?;
     let path_prefix = take_string(&mut raw, "pathPrefix")?.unwrap_or_default();
     if !path_prefix.is_empty()
@@ -40,7 +47,7 @@ pub(super) fn http(name: &str, mut raw: Map<String, Value>) -> Result<wire::Auth
         gateway_api: false,
         path_prefix,
         request_headers,
-        added_headers: added_headers(&mut raw)?,
+        added_headers: added_headers(&mut raw, ignored)?,
         upstream_on_allow: patterns(&mut raw, "headersToUpstreamOnAllow")?,
         downstream_on_deny: patterns(&mut raw, "headersToDownstreamOnDeny")?,
         downstream_on_allow: patterns(&mut raw, "headersToDownstreamOnAllow")?,
@@ -124,7 +131,10 @@ fn body(raw: &mut Map<String, Value>) -> Result<Option<wire::AuthorizerBody>, St
     Ok(Some(body))
 }
 
-fn added_headers(raw: &mut Map<String, Value>) -> Result<Vec<wire::AddedHeader>, String> {
+fn added_headers(
+    raw: &mut Map<String, Value>,
+    ignored: &mut Vec<Problem>,
+) -> Result<Vec<wire::AddedHeader>, String> {
     const FIELD: &str = "includeAdditionalHeadersInCheck";
     let fields = match raw.remove(FIELD) {
         None => return Ok(Vec::new()),
@@ -133,13 +143,24 @@ fn added_headers(raw: &mut Map<String, Value>) -> Result<Vec<wire::AddedHeader>,
     };
     let header = |(name, value): (String, Value)| {
         let value = value.as_str().unwrap_or_default();
-        match (name.parse::<HeaderName>(), value.parse::<HeaderValue>()) {
-            (Ok(name), Ok(_)) => Ok(wire::AddedHeader {
-                name: name.to_string(),
-                value: value.to_owned(),
-            }),
-            _ => Err(format!("{FIELD}[{name:?}] is not a valid header")),
+        let (Ok(header), Ok(_)) = (name.parse::<HeaderName>(), value.parse::<HeaderValue>()) else {
+            return Err(format!("{FIELD}[{name:?}] is not a valid header"));
+        };
+
+        let mut added = wire::AddedHeader {
+            name: header.to_string(),
+            ..wire::AddedHeader::default()
+        };
+        let pieces = format::parse(value, Use::Header, check_regex);
+        match (&*pieces, format::unsupported(&pieces).next()) {
+            (_, Some(variable)) => ignored.push(Problem::new(
+                format!("{FIELD}[{name}]"),
+                format!("is not sent: {variable}"),
+            )),
+            ([Piece::Text(text)], None) => added.value.clone_from(text),
+            (_, None) => value.clone_into(&mut added.format),
         }
+        Ok(added)
     };
     fields.into_iter().map(header).collect()
 }

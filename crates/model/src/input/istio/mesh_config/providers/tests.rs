@@ -7,7 +7,7 @@ use wire::pattern::Kind;
 use super::*;
 
 fn parse_one(raw: Value) -> Provider {
-    let mut parsed = parse(vec![raw]);
+    let mut parsed = parse(vec![raw], &mut Vec::new());
     assert_eq!(parsed.len(), 1);
     parsed.remove(0)
 }
@@ -70,6 +70,7 @@ fn http_ext_authz_provider_is_parsed_with_all_fields() {
                     pattern(Kind::Prefix("x-ext-".into()))
                 ],
                 added_headers: vec![wire::AddedHeader {
+                    format: String::new(),
                     name: "x-mesh".into(),
                     value: "yes".into()
                 }],
@@ -183,12 +184,15 @@ fn invalid_provider_error_names_the_field() {
             .is_err()
     );
     let duplicate = json!({"name": "x", "prometheus": {}});
-    let parsed = parse(vec![
-        duplicate.clone(),
-        json!({"prometheus": {}}),
-        json!(3),
-        duplicate,
-    ]);
+    let parsed = parse(
+        vec![
+            duplicate.clone(),
+            json!({"prometheus": {}}),
+            json!(3),
+            duplicate,
+        ],
+        &mut Vec::new(),
+    );
     assert_eq!(parsed.len(), 1);
     assert_eq!(parsed[0].kind, Err("is defined more than once".to_owned()));
 }
@@ -220,4 +224,35 @@ fn other_kinds_keep_their_raw_settings() {
             "{kind:?}"
         );
     }
+}
+
+#[test]
+fn an_unsupported_variable_is_reported_where_it_stands() {
+    let providers = vec![
+        json!({"name": "login", "envoyExtAuthzHttp": {"service": "a.b", "port": 80, "includeAdditionalHeadersInCheck": {
+            "a": "%REQ(:path)%", "b": "100%%", "c": "id-%NOPE%",
+        }}}),
+        json!({"name": "log", "envoyFileAccessLog": {"logFormat": {"labels": {"took": "%TOOK%"}}}}),
+    ];
+    let mut problems = Vec::new();
+    let parsed = parse(providers, &mut problems);
+    assert_eq!(
+        Vec::from_iter(problems.iter().map(Problem::to_string)),
+        [
+            "data.mesh.extensionProviders[0].envoyExtAuthzHttp.includeAdditionalHeadersInCheck[c]: is not sent: the variable %NOPE% is not supported",
+            "data.mesh.extensionProviders[1].envoyFileAccessLog.logFormat.labels[took]: the variable %TOOK% is not supported, so it has no value",
+        ]
+    );
+
+    let Ok(ProviderKind::Authorizer(authorizer)) = &parsed[0].kind else {
+        panic!("{parsed:?}");
+    };
+    let Some(Protocol::Http(http)) = &authorizer.protocol else {
+        panic!("{authorizer:?}");
+    };
+    let added = http.added_headers.iter();
+    assert_eq!(
+        Vec::from_iter(added.map(|header| (&*header.value, &*header.format))),
+        [("", "%REQ(:path)%"), ("100%", ""), ("", "")]
+    );
 }
