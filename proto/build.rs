@@ -55,7 +55,8 @@ const BOXED: [&str; 10] = [
 ];
 
 /// Messages that hold secrets. `lib.rs` implements `Debug` for them.
-const REDACTED: [&str; 4] = [
+const REDACTED: [&str; 5] = [
+    ".culvert.waypoint.CollectorHeader",
     ".Svid",
     ".spire.api.agent.delegatedidentity.v1.SvidWithKey",
     ".culvert.waypoint.RegistryCredentials",

@@ -26,6 +26,8 @@ pub use self::variables::COMMAND_LINE;
 /// The validated configuration of istiod-lite.
 #[derive(Debug, Clone)]
 pub struct Config {
+    /// All variables, because the mesh configuration may name any.
+    pub environment: model::index::Environment,
     /// Where the cluster's objects come from.
     pub source: SourceConfig,
     /// Address of the xDS and CA server.
@@ -228,6 +230,7 @@ impl Config {
         };
         let ztunnels = installation.names(&format!("{}/ztunnel", mesh.root_namespace));
         let config = Self {
+            environment: model::index::Environment(variables.clone()),
             listen: reader.parse("LISTEN_ADDRESS"),
             admin: reader.parse("ADMIN_ADDRESS"),
             monitoring: reader.parse("MONITORING_ADDRESS"),

@@ -181,6 +181,14 @@ impl std::fmt::Debug for waypoint::RegistryCredentials {
     }
 }
 
+impl std::fmt::Debug for waypoint::CollectorHeader {
+    fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
+        f.debug_struct("CollectorHeader")
+            .field("name", &self.name)
+            .finish_non_exhaustive()
+    }
+}
+
 impl std::fmt::Debug for waypoint::PluginVariable {
     fn fmt(&self, f: &mut std::fmt::Formatter<'_>) -> std::fmt::Result {
         f.debug_struct("PluginVariable")

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Exports spans and log records to collectors with OTLP over gRPC.
+//! Exports spans and log records to collectors with OTLP.
 //!
 //! Requests queue them in an [`ops::export::Exporter`], which never blocks. Collectors are mesh services, reached like any other
 //! endpoint with the waypoint's own identity.
@@ -38,9 +38,11 @@ pub fn run(proxy: &Arc<Proxy>, worker: WorkerId) -> impl Future<Output = ()> + u
     // A weak reference, so that dropping the waypoint ends this task.
     let proxy = Arc::downgrade(proxy);
     let open = move |collector: &Arc<Collector>| {
-        let (proxy, collector) = (Weak::clone(&proxy), Arc::clone(collector));
-        Client::new(resource.clone(), move || {
-            let (proxy, collector) = (proxy.upgrade(), Arc::clone(&collector));
+        let proxy = Weak::clone(&proxy);
+        let target = Arc::clone(collector);
+        Client::new(collector, resource.clone(), move || {
+            let proxy = proxy.upgrade();
+            let collector = Arc::clone(&target);
             async move {
                 let proxy = proxy.ok_or_else(|| io::Error::other("the waypoint has shut down"))?;
                 Box::pin(connect(&proxy, worker, collector)).await
@@ -108,7 +110,10 @@ async fn connect(
         source: WorkloadLabels::default(),
     };
     let tls = destination.policy().tls.clone();
-    let version = tls.as_ref().map(|_| HttpVersion::Http2);
+    let version = tls.as_ref().map(|_| match collector.http_path {
+        Some(_) => HttpVersion::Http1,
+        None => HttpVersion::Http2,
+    });
     let connection = connect::connect_for(
         proxy,
         &downstream,

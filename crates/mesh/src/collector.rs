@@ -1,19 +1,27 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The address of an OTLP collector, which is a service of the mesh.
+//! An OTLP collector, which is a service of the mesh.
 
 use std::fmt;
 use std::sync::Arc;
+use std::time::Duration;
+
+use proto::waypoint::CollectorHeader;
 
 use crate::service::Service;
 use crate::store::Store;
 
-/// An OTLP/gRPC collector service.
+/// A collector's service, and how to export to it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
 pub struct Collector {
     /// If empty, any namespace that has the host name.
     pub namespace: Box<str>,
     pub hostname: Box<str>,
     pub port: u16,
+    /// Sent with each export.
+    pub headers: Box<[CollectorHeader]>,
+    /// The path for spans, with OTLP over HTTP. `None` for gRPC.
+    pub http_path: Option<Box<str>>,
+    pub timeout: Option<Duration>,
 }
 
 impl Collector {
@@ -23,6 +31,9 @@ impl Collector {
             namespace: wire.namespace.as_str().into(),
             hostname: wire.hostname.as_str().into(),
             port: u16::try_from(wire.port).ok().filter(|port| *port > 0)?,
+            headers: wire.headers.as_slice().into(),
+            http_path: (!wire.http_path.is_empty()).then(|| wire.http_path.as_str().into()),
+            timeout: wire.timeout.and_then(|timeout| timeout.try_into().ok()),
         }))
     }
 

@@ -50,6 +50,7 @@ use crate::consent::Consent;
 use crate::input::istio::envoy_filter;
 use crate::input::istio::mesh_config::MeshConfig;
 use crate::input::istio::request_authentication::{FetchedJwks, JwksSource, JwksSources};
+pub use crate::input::istio::telemetry::Environment;
 use crate::installation::Installation;
 use crate::mesh::Mesh;
 use crate::object::{NamespacedName, Problem};
@@ -177,6 +178,13 @@ impl Index {
     #[must_use]
     pub fn with_multi_cluster(mut self, enabled: bool) -> Self {
         self.state.settings.is_multi_cluster = enabled;
+        self
+    }
+
+    /// Gives it the variables that the headers of telemetry providers may name.
+    #[must_use]
+    pub fn with_environment(mut self, environment: Environment) -> Self {
+        self.state.settings.environment = Some(environment);
         self
     }
 

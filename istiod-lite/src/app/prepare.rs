@@ -40,7 +40,9 @@ pub(super) async fn new_index(
         config.mesh.trust_domain = domain.clone();
     }
     let index = Index::new(config.mesh.clone()).with_revisions(config.revisions.clone());
-    let index = index.with_multi_cluster(config.multi_cluster);
+    let index = index
+        .with_multi_cluster(config.multi_cluster)
+        .with_environment(config.environment.clone());
     let index = match config.ingress {
         true => index,
         false => index.without_ingress(),

@@ -1162,6 +1162,7 @@ fn waypoint_telemetry() {
                             namespace: text("n"),
                             hostname: text("h"),
                             port: 1,
+                            ..Default::default()
                         }),
                         attributes: fields.clone(),
                         ..log(Format::Text(text("f")))
@@ -1175,6 +1176,7 @@ fn waypoint_telemetry() {
                     namespace: text(""),
                     hostname: text("h"),
                     port: 1,
+                    ..Default::default()
                 }),
                 sampled_per_million: 2,
                 disable_reporting: true,

@@ -12,14 +12,14 @@ use proto::opentelemetry::proto::common::v1::any_value::Value;
 use proto::waypoint::access_log::Format;
 use proto::waypoint::expression::Kind;
 use proto::waypoint::{
-    AccessLog, AccessLogs, Collector, CustomTag, Expression, Known, MetricOverride, Operand,
-    Protocol, Telemetry, Tracing, custom_tag,
+    AccessLog, AccessLogs, Collector, CollectorHeader, CustomTag, Expression, Known,
+    MetricOverride, Operand, Protocol, Telemetry, Tracing, custom_tag,
 };
 use tokio::net::TcpListener;
 use tokio::sync::mpsc;
 use tonic::{Response, Status};
 
-use crate::harness::{TestEnv, application, host, with_timeout};
+use crate::harness::{TestEnv, application, host, http_server, http2_server, with_timeout};
 
 /// A collector that sends each export request to a channel.
 struct FakeCollector<T>(mpsc::UnboundedSender<T>);
@@ -88,6 +88,7 @@ fn collector_ref() -> Option<Collector> {
         namespace: "shop".into(),
         hostname: host("otel").to_string(),
         port: 80,
+        ..Collector::default()
     })
 }
 
@@ -154,6 +155,9 @@ async fn trace_context_is_propagated_and_the_span_is_exported() {
         ("http.url", "http://app.shop/a?b"),
         ("http.status_code", "200"),
         ("istio.upstream.workload", "app"),
+        ("istio.destination_workload", "app"),
+        ("istio.canonical_service", "wp"),
+        ("istio.namespace", "shop"),
         ("cell", "7"),
     ] {
         assert_eq!(value(&span.attributes, key), expected);
@@ -178,6 +182,56 @@ async fn trace_context_is_propagated_and_the_span_is_exported() {
     );
     let exported = ["culvert_telemetry_exported_total", "signal=\"logs\"", "} 2"];
     env.wait_for_metric(&exported).await;
+}
+
+#[tokio::test]
+async fn an_export_has_the_providers_host_and_headers_with_either_protocol() {
+    for (http_path, expected_path) in [
+        ("/otlp/v1/traces", "/otlp/v1/traces"),
+        (
+            "",
+            "/opentelemetry.proto.collector.trace.v1.TraceService/Export",
+        ),
+    ] {
+        let (sender, mut exports) = mpsc::unbounded_channel();
+        let record = move |request: Request<hyper::body::Incoming>| {
+            let _ = sender.send(request.into_parts().0);
+            async { http::Response::new(Full::default()) }
+        };
+        let otel = match http_path {
+            "" => http2_server(record).await,
+            _ => http_server(record).await,
+        };
+
+        let mut env = TestEnv::new().await;
+        env.add_service("otel", &[otel]);
+        let vip = env.add_service("app", &[application("one").await]);
+        env.serve("app", Protocol::Http1, vec![]);
+        let collector = collector_ref().map(|collector| Collector {
+            http_path: http_path.into(),
+            headers: vec![CollectorHeader {
+                name: "api-key".into(),
+                value: "secret".into(),
+            }],
+            ..collector
+        });
+        env.set_telemetry(&Telemetry {
+            tracing: Some(Tracing {
+                collector,
+                sampled_per_million: 1_000_000,
+                ..Tracing::default()
+            }),
+            ..Telemetry::default()
+        });
+        assert_eq!(env.get(vip, "/a").await.status, 200);
+
+        let export = with_timeout(exports.recv()).await.unwrap();
+        let authority = export.uri.authority().map(|name| name.as_str());
+        let authority = authority.or_else(|| export.headers["host"].to_str().ok());
+        assert_eq!(authority, Some(&*host("otel").to_string()));
+        assert_eq!(export.uri.path(), expected_path);
+        assert_eq!(export.headers["api-key"], "secret");
+    }
 }
 
 #[tokio::test]

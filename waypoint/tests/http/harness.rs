@@ -574,6 +574,27 @@ pub(crate) async fn serve_http1<F, Fut>(
     let _ = served;
 }
 
+/// Like [`http_server`], for HTTP/2 with prior knowledge.
+pub(crate) async fn http2_server<F, Fut>(handler: F) -> SocketAddr
+where
+    F: Fn(Request<Incoming>) -> Fut + Clone + Send + Sync + 'static,
+    Fut: Future<Output = Response<Full<Bytes>>> + Send + 'static,
+{
+    let listener = TcpListener::bind(("127.0.0.2", 0)).await.unwrap();
+    let address = listener.local_addr().unwrap();
+    let service = service_fn(move |request| {
+        let responding = handler(request);
+        async move { Ok::<_, Infallible>(responding.await) }
+    });
+    tokio::spawn(async move {
+        let server = hyper::server::conn::http2::Builder::new(hyper_util::rt::TokioExecutor::new());
+        while let Ok((socket, _)) = listener.accept().await {
+            tokio::spawn(server.serve_connection(TokioIo::new(socket), service.clone()));
+        }
+    });
+    address
+}
+
 pub(crate) struct LoopbackDialer;
 
 impl Dial for LoopbackDialer {

@@ -141,6 +141,7 @@ mod tests {
             namespace: String::new(),
             hostname: "otel.obs".to_owned(),
             port,
+            ..wire::Collector::default()
         }];
         let logs = ConnectionLogs {
             namespace: name.to_owned(),

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Exports access logs to OpenTelemetry collectors over OTLP/gRPC.
+//! Exports access logs to OpenTelemetry collectors over OTLP.
 //!
 //! Workers enqueue a record when a connection closes, and the main thread sends it. A collector is a mesh service.
 //! ztunnel connects to it in plaintext from its own network namespace, because it has no mesh identity.
@@ -40,9 +40,10 @@ pub(crate) async fn run(
 ) {
     let resource = build_resource(node);
     let open = |collector: &Arc<Collector>| {
-        let (resolver, collector) = (resolver.clone(), Arc::clone(collector));
-        Client::new(resource.clone(), move || {
-            let address = resolver.resolve(&collector).map_err(io::Error::other);
+        let resolver = resolver.clone();
+        let target = Arc::clone(collector);
+        Client::new(collector, resource.clone(), move || {
+            let address = resolver.resolve(&target).map_err(io::Error::other);
             async move { TcpStream::connect(address?).await }
         })
     };
@@ -314,6 +315,9 @@ mod tests {
             namespace: "".into(),
             hostname: "otel.obs".into(),
             port: 4317,
+            headers: Box::default(),
+            http_path: None,
+            timeout: None,
         });
         let labels = labels();
         // The collector is not known yet.

@@ -22,18 +22,12 @@ pub(crate) fn build_span(
     tracing: &Tracing,
 ) -> trace::v1::Span {
     let mut attributes = common_attributes(attrs);
-    let (from, to) = (&labels.source, &labels.destination);
-    let mesh_tags = [
-        ("istio.downstream.workload", &from.workload),
-        ("istio.downstream.namespace", &from.namespace),
-        ("istio.upstream.workload", &to.workload),
-        ("istio.upstream.namespace", &to.namespace),
-        ("istio.canonical_service", &to.canonical_service),
-        ("istio.canonical_revision", &to.canonical_revision),
-    ];
-    let mesh_tags = mesh_tags.into_iter();
-    let mesh_tags = mesh_tags.filter(|(_, value)| tracing.mesh_tags && !value.is_empty());
-    attributes.extend(mesh_tags.map(|(key, value)| string_attr(key, value)));
+    let node = &attrs.connection.node;
+    attributes.extend(node["id"].as_str().map(|id| string_attr("node_id", id)));
+    if tracing.mesh_tags {
+        attributes.extend(mesh_tags(node, labels));
+    }
+
     attributes.extend(tracing.tags.iter().map(|(name, tag)| match tag {
         Tag::Literal(value) => string_attr(name, value),
         Tag::Header(header, default) => {
@@ -71,6 +65,50 @@ pub(crate) fn build_span(
             code: trace::v1::status::StatusCode::Error.into(),
         }),
     }
+}
+
+/// Istio's tags for the proxy itself, and for the workloads at both ends.
+fn mesh_tags(node: &serde_json::Value, labels: &MetricLabels) -> Vec<common::v1::KeyValue> {
+    let own = |key: &str| node["metadata"][key].as_str().unwrap_or_default();
+    let from = &labels.source;
+    let to = &labels.destination;
+    let tags: [(&str, &str); _] = [
+        ("istio.canonical_service", own("WORKLOAD_NAME")),
+        ("istio.canonical_revision", "latest"),
+        ("istio.namespace", own("NAMESPACE")),
+        ("istio.cluster_id", own("CLUSTER_ID")),
+        ("istio.mesh_id", own("MESH_ID")),
+        ("istio.source_workload", &from.workload),
+        ("istio.source_namespace", &from.namespace),
+        ("istio.source_cluster_id", &from.cluster),
+        ("istio.source_canonical_service", &from.canonical_service),
+        ("istio.source_canonical_revision", &from.canonical_revision),
+        (
+            "istio.source_app",
+            from.app.as_ref().unwrap_or(&from.canonical_service),
+        ),
+        ("istio.source_app_version", &from.canonical_revision),
+        ("istio.destination_workload", &to.workload),
+        ("istio.destination_namespace", &to.namespace),
+        ("istio.destination_cluster_id", &to.cluster),
+        ("istio.destination_canonical_service", &to.canonical_service),
+        (
+            "istio.destination_canonical_revision",
+            &to.canonical_revision,
+        ),
+        (
+            "istio.destination_app",
+            to.app.as_ref().unwrap_or(&to.canonical_service),
+        ),
+        ("istio.destination_app_version", &to.canonical_revision),
+        // The names of release 0.2.
+        ("istio.downstream.workload", &from.workload),
+        ("istio.downstream.namespace", &from.namespace),
+        ("istio.upstream.workload", &to.workload),
+        ("istio.upstream.namespace", &to.namespace),
+    ];
+    let known = tags.into_iter().filter(|(_, value)| !value.is_empty());
+    known.map(|(key, value)| string_attr(key, value)).collect()
 }
 
 /// The access log record of a request or connection.

@@ -35,6 +35,8 @@ pub(crate) struct Settings {
     pub(crate) is_multi_cluster: bool,
     /// Without ingress gateways, no class is an ingress class, and the control plane has no right to read Secrets.
     pub(crate) serves_ingress: bool,
+    /// `None` in an analysis, which cannot know it.
+    pub(crate) environment: Option<super::Environment>,
 }
 
 impl Settings {
@@ -49,6 +51,7 @@ impl Settings {
             startup,
             is_multi_cluster: false,
             serves_ingress: true,
+            environment: None,
         }
     }
 

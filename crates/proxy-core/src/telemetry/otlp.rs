@@ -1,56 +1,129 @@
 // SPDX-License-Identifier: Apache-2.0
-//! OTLP/gRPC client: sends a batch of spans or log records and classifies the response as the OTLP specification requires.
+//! OTLP client: sends a batch of spans or log records, and classifies the response as the OTLP specification requires.
 //! [`ops::export`] queues, retries and counts.
 
-use std::error::Error as _;
+mod grpc;
+mod http1;
+
+use std::error::Error;
 use std::io;
+use std::pin::Pin;
 use std::time::{Duration, SystemTime, UNIX_EPOCH};
 
-use hyper_util::rt::TokioIo;
+use http::uri::Authority;
+use http::{HeaderMap, HeaderName, HeaderValue};
+use mesh::Collector;
 use ops::export::{ExportClient, ExportResult};
 use prost::Message;
-use proto::opentelemetry::proto::collector::logs::v1::ExportLogsServiceRequest;
-use proto::opentelemetry::proto::collector::logs::v1::logs_service_client::LogsServiceClient;
-use proto::opentelemetry::proto::collector::trace::v1::ExportTraceServiceRequest;
-use proto::opentelemetry::proto::collector::trace::v1::trace_service_client::TraceServiceClient;
+use proto::opentelemetry::proto::collector::logs::v1::{
+    ExportLogsServiceRequest, ExportLogsServiceResponse,
+};
+use proto::opentelemetry::proto::collector::trace::v1::{
+    ExportTraceServiceRequest, ExportTraceServiceResponse,
+};
 use proto::opentelemetry::proto::common::v1::any_value::Value;
 use proto::opentelemetry::proto::common::v1::{AnyValue, KeyValue};
 use proto::opentelemetry::proto::logs::v1::{LogRecord, ResourceLogs, ScopeLogs};
 use proto::opentelemetry::proto::resource::v1::Resource;
 use proto::opentelemetry::proto::trace::v1::{ResourceSpans, ScopeSpans, Span};
 use tokio::io::{AsyncRead, AsyncWrite};
-use tonic::transport::{Channel, Endpoint};
-use tonic::{Code, Status};
 
-/// Connect and request timeout for a collector.
-const COLLECTOR_TIMEOUT: Duration = Duration::from_secs(5);
+use self::grpc::GrpcTransport;
+use self::http1::HttpTransport;
+
+/// The timeout of an export, unless the provider has one.
+const DEFAULT_TIMEOUT: Duration = Duration::from_secs(5);
 
 /// Maximum length of an exported string, because clients control some values.
 const MAX_STRING_BYTES: usize = 2048;
 
+trait Stream: AsyncRead + AsyncWrite + Send + Unpin {}
+impl<S: AsyncRead + AsyncWrite + Send + Unpin> Stream for S {}
+
+type Connecting = Pin<Box<dyn Future<Output = io::Result<Box<dyn Stream>>> + Send>>;
+type Connect = Box<dyn Fn() -> Connecting + Send>;
+
+/// The request of one signal.
+trait Export: Message + 'static {
+    type Response: Message + Default + 'static;
+    const GRPC_PATH: &str;
+    const HTTP_PATH: &str;
+}
+
+impl Export for ExportTraceServiceRequest {
+    type Response = ExportTraceServiceResponse;
+    const GRPC_PATH: &str = "/opentelemetry.proto.collector.trace.v1.TraceService/Export";
+    const HTTP_PATH: &str = "/v1/traces";
+}
+
+impl Export for ExportLogsServiceRequest {
+    type Response = ExportLogsServiceResponse;
+    const GRPC_PATH: &str = "/opentelemetry.proto.collector.logs.v1.LogsService/Export";
+    const HTTP_PATH: &str = "/v1/logs";
+}
+
 /// A client of one collector.
 pub struct Client {
-    channel: Channel,
+    transport: Transport,
+    headers: HeaderMap,
     resource: Resource,
+}
+
+enum Transport {
+    Grpc(GrpcTransport),
+    Http(HttpTransport),
 }
 
 impl Client {
     /// `attributes` describe this process. `connect` is called whenever a connection to the collector is needed.
-    pub fn new<F, S>(attributes: Vec<KeyValue>, connect: impl Fn() -> F + Send + 'static) -> Self
+    pub fn new<F, S>(
+        collector: &Collector,
+        attributes: Vec<KeyValue>,
+        connect: impl Fn() -> F + Send + 'static,
+    ) -> Self
     where
         F: Future<Output = io::Result<S>> + Send + 'static,
         S: AsyncRead + AsyncWrite + Send + Unpin + 'static,
     {
-        let connector = tower::service_fn(move |_: http::Uri| {
+        let connect: Connect = Box::new(move || {
             let connecting = connect();
-            async move { connecting.await.map(TokioIo::new) }
+            Box::pin(async move { Ok(Box::new(connecting.await?) as Box<dyn Stream>) })
         });
-        let channel = Endpoint::from_static("http://collector")
-            .timeout(COLLECTOR_TIMEOUT)
-            .connect_timeout(COLLECTOR_TIMEOUT)
-            .connect_with_connector_lazy(connector);
-        let resource = Resource { attributes };
-        Self { channel, resource }
+
+        // As in Istio, it has no port. No service has an invalid host name, so connecting to one fails.
+        let authority = Authority::try_from(&*collector.hostname);
+        let authority = authority.unwrap_or_else(|_| Authority::from_static("collector"));
+        let timeout = collector.timeout.unwrap_or(DEFAULT_TIMEOUT);
+        let transport = match collector.http_path.clone() {
+            None => Transport::Grpc(GrpcTransport::new(&authority, timeout, connect)),
+            Some(path) => Transport::Http(HttpTransport {
+                authority,
+                path,
+                timeout,
+                connect,
+                idle: None,
+            }),
+        };
+
+        // The control plane has refused invalid ones.
+        let headers = collector.headers.iter().filter_map(|header| {
+            let mut value = HeaderValue::try_from(&header.value).ok()?;
+            value.set_sensitive(true);
+            Some((HeaderName::try_from(&header.name).ok()?, value))
+        });
+        Self {
+            transport,
+            headers: headers.collect(),
+            resource: Resource { attributes },
+        }
+    }
+
+    async fn send<E: Export>(&mut self, request: E) -> Result<E::Response, ExportResult> {
+        let headers = self.headers.clone();
+        match &mut self.transport {
+            Transport::Grpc(transport) => transport.send(headers, request).await,
+            Transport::Http(transport) => transport.send(headers, request).await,
+        }
     }
 }
 
@@ -90,13 +163,12 @@ impl ExportClient<Span> for Client {
                 scope_spans: vec![ScopeSpans { spans }],
             }],
         };
-        let mut client = TraceServiceClient::new(self.channel.clone());
-        match client.export(request).await {
+        match self.send(request).await {
             Ok(response) => {
-                let partial = response.into_inner().partial_success.unwrap_or_default();
+                let partial = response.partial_success.unwrap_or_default();
                 accepted(partial.rejected_spans, partial.error_message)
             }
-            Err(status) => failed(&status),
+            Err(failed) => failed,
         }
     }
 }
@@ -109,13 +181,12 @@ impl ExportClient<LogRecord> for Client {
                 scope_logs: vec![ScopeLogs { log_records }],
             }],
         };
-        let mut client = LogsServiceClient::new(self.channel.clone());
-        match client.export(request).await {
+        match self.send(request).await {
             Ok(response) => {
-                let partial = response.into_inner().partial_success.unwrap_or_default();
+                let partial = response.partial_success.unwrap_or_default();
                 accepted(partial.rejected_log_records, partial.error_message)
             }
-            Err(status) => failed(&status),
+            Err(failed) => failed,
         }
     }
 }
@@ -127,84 +198,7 @@ fn accepted(rejected: i64, message: String) -> ExportResult {
     }
 }
 
-fn failed(status: &Status) -> ExportResult {
-    let mut error = format!("{:?}: {}", status.code(), status.message());
-    for cause in std::iter::successors(status.source(), |&cause| cause.source()) {
-        error = format!("{error}: {cause}");
-    }
-    let delay = retry_delay(status);
-    let is_retryable = match status.code() {
-        Code::Cancelled
-        | Code::DeadlineExceeded
-        | Code::Aborted
-        | Code::OutOfRange
-        | Code::Unavailable
-        | Code::DataLoss => true,
-        Code::ResourceExhausted => delay.is_some(),
-        // A status with a source error was generated locally: the connection broke before the collector responded.
-        _ => status.source().is_some(),
-    };
-    if is_retryable {
-        let delay = delay.unwrap_or_default();
-        return ExportResult::Retry { error, delay };
-    }
-    ExportResult::Rejected { error }
-}
-
-/// The fields of `google.rpc.Status` that are used here.
-#[derive(Message)]
-struct StatusDetails {
-    #[prost(message, repeated, tag = "3")]
-    details: Vec<prost_types::Any>,
-}
-
-/// `google.rpc.RetryInfo`.
-#[derive(Message)]
-struct RetryInfo {
-    #[prost(message, optional, tag = "1")]
-    retry_delay: Option<prost_types::Duration>,
-}
-
-fn retry_delay(status: &Status) -> Option<Duration> {
-    let details = StatusDetails::decode(status.details()).ok()?.details;
-    let info = details
-        .iter()
-        .find(|any| any.type_url.ends_with("/google.rpc.RetryInfo"))?;
-    let delay = RetryInfo::decode(&*info.value).ok()?.retry_delay;
-    delay.unwrap_or_default().try_into().ok()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    fn delay_of(status: &Status) -> Option<Duration> {
-        match failed(status) {
-            ExportResult::Retry { delay, .. } => Some(delay),
-            _ => None,
-        }
-    }
-
-    #[test]
-    fn only_the_specifications_codes_are_retried() {
-        let retried =
-            (1..=16).filter(|code| delay_of(&Status::new(Code::from(*code), "")).is_some());
-        assert_eq!(retried.collect::<Vec<_>>(), [1, 4, 10, 11, 14, 15]);
-        let broken = io::Error::from(io::ErrorKind::BrokenPipe);
-        assert_eq!(
-            delay_of(&Status::from_error(broken.into())),
-            Some(Duration::ZERO)
-        );
-    }
-
-    #[test]
-    fn retry_info_gives_the_delay_and_makes_exhaustion_retryable() {
-        // A google.rpc.Status with a RetryInfo of 7 s.
-        let details = b"\x08\x08\x1a\x30\x0a\x28type.googleapis.com/google.rpc.RetryInfo\x12\x04\x0a\x02\x08\x07";
-        let with_details = |code| Status::with_details(code, "", details[..].into());
-        for code in [Code::ResourceExhausted, Code::Unavailable] {
-            assert_eq!(delay_of(&with_details(code)), Some(Duration::from_secs(7)));
-        }
-        assert_eq!(delay_of(&with_details(Code::InvalidArgument)), None);
-    }
+fn with_causes(summary: String, source: Option<&(dyn Error + 'static)>) -> String {
+    let causes = std::iter::successors(source, |&cause| cause.source());
+    causes.fold(summary, |text, cause| format!("{text}: {cause}"))
 }

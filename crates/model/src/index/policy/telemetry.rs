@@ -233,9 +233,11 @@ pub(crate) fn telemetry_sink(state: &State, name: &str) -> Result<Sink, String> 
                     },
                     hostname: backend.hostname.clone(),
                     port: backend.port.into(),
+                    ..wire::Collector::default()
                 });
 
-                telemetry::parse_provider(key, collector, settings)
+                let environment = state.settings.environment.as_ref();
+                telemetry::parse_provider(key, collector, settings, environment)
             }
             Ok(ProviderKind::Authorizer(_)) => Err("is an ext_authz provider".to_owned()),
             Err(reason) => Err(reason.clone()),
@@ -268,19 +270,27 @@ impl Derivation for ConnectionLogs {
     }
 }
 
-/// Like [`telemetry_sink`]. ztunnel originates no TLS, and must not send plaintext instead.
+/// Like [`telemetry_sink`]. ztunnel originates no TLS, and must send neither credentials nor what needs TLS in plaintext.
 fn ztunnel_sink(state: &State, name: &str, namespace: &str) -> Result<Sink, String> {
-    match telemetry_sink(state, name)? {
-        Sink::Log(log)
-            if log
-                .collector
-                .as_ref()
-                .is_some_and(|collector| needs_tls(state, collector, namespace)) =>
-        {
-            Err(ZTUNNEL_HAS_NO_TLS.to_owned())
+    let mut sink = telemetry_sink(state, name)?;
+    if let Some(collector) = sink.collector_mut() {
+        if needs_tls(state, collector, namespace) {
+            return Err(ZTUNNEL_HAS_NO_TLS.to_owned());
         }
-        sink => Ok(sink),
+        collector.headers.clear();
     }
+    Ok(sink)
+}
+
+/// Why ztunnel does not use a provider as it is written.
+fn ztunnel_difference(state: &State, name: &str, namespace: &str) -> Option<&'static str> {
+    let mut sink = telemetry_sink(state, name).ok()?;
+    let collector = sink.collector_mut()?;
+    if needs_tls(state, collector, namespace) {
+        return Some(ZTUNNEL_HAS_NO_TLS);
+    }
+    let reason = "has headers, which ztunnel leaves out because it sends its logs in plaintext";
+    (!collector.headers.is_empty()).then_some(reason)
 }
 
 const ZTUNNEL_HAS_NO_TLS: &str =
@@ -300,13 +310,10 @@ impl Derivation for TelemetryStatus {
         let config = state.policy.telemetries.objects.get(&self.0)?;
         let mut problems = config.provider_problems(|name| telemetry_sink(state, name));
         if matches!(config.scope, TelemetryScope::All) {
-            let at_ztunnel = config
-                .provider_problems(|name| ztunnel_sink(state, name, &self.0.namespace))
-                .into_iter();
-            problems.extend(at_ztunnel.filter(|problem| {
-                problem.field.contains("accessLogging")
-                    && problem.reason.contains(ZTUNNEL_HAS_NO_TLS)
-            }));
+            let namespace = &self.0.namespace;
+            problems.extend(
+                config.log_provider_problems(|name| ztunnel_difference(state, name, namespace)),
+            );
         }
         let message = join_problems(config.problems.iter().chain(&problems));
 

@@ -10,13 +10,15 @@
 
 pub(crate) mod defaults;
 pub(crate) mod merge;
-pub(crate) mod parse;
+pub(crate) mod otlp;
+mod parse;
 mod provider;
 
 use proto::waypoint as wire;
 
 pub(crate) use self::defaults::{default_format, defaults};
 pub(crate) use self::merge::{connection_logs, merge};
+pub use self::otlp::Environment;
 pub(crate) use self::parse::parse;
 pub(crate) use self::provider::{Sink, ignored_settings, lookup_sink, parse_provider};
 use crate::input::istio::target_refs::Target;
@@ -165,6 +167,18 @@ impl Telemetry {
             ))
         };
         self.provider_refs.iter().filter_map(check).collect()
+    }
+
+    /// Reports the providers of access logs for which there is a reason.
+    pub(crate) fn log_provider_problems(
+        &self,
+        reason: impl Fn(&str) -> Option<&'static str>,
+    ) -> impl Iterator<Item = Problem> {
+        let references = self.provider_refs.iter();
+        let of_logs = references.filter(|reference| reference.signal == Signal::Logs);
+        of_logs.filter_map(move |ProviderRef { field, name, .. }| {
+            Some(Problem::new(field, format!("{name:?} {}", reason(name)?)))
+        })
     }
 }
 

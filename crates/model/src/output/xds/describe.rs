@@ -178,7 +178,7 @@ fn adjust(message: &str, value: &mut Value) {
             value["url"] = without_secrets(&take_text(value, "/url")).into();
         }
         "waypoint.RegistryCredentials" => *value = "redacted".into(),
-        "waypoint.PluginVariable" => drop(take(value, "/value")),
+        "waypoint.PluginVariable" | "waypoint.CollectorHeader" => drop(take(value, "/value")),
         "waypoint.Tls" => {
             if let Some(Value::String(pem)) = take(value, "/givenAuthorities") {
                 value["inlineCaCertificates"] = pem.matches("BEGIN CERTIFICATE").count().into();

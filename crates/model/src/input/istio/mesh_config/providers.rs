@@ -121,7 +121,7 @@ fn parse_kind(
         _ => {
             let service = settings.get("service");
             let backend = service.map(|service| parse_backend(Some(service), settings.get("port")));
-            ignored.extend(telemetry::ignored_settings(&settings));
+            ignored.extend(telemetry::ignored_settings(&key, &settings));
             Ok(ProviderKind::Other {
                 backend: backend.transpose().map_err(with_prefix)?,
                 key: key.clone(),

@@ -94,7 +94,12 @@ const PROVIDER: FieldType = Message(&[
     ("opentelemetry", TELEMETRY_BACKEND),
     ("skywalking", TELEMETRY_BACKEND),
 ]);
-const TELEMETRY_BACKEND: FieldType = Message(&[("port", Number), ("log_format", STRINGS)]);
+const TELEMETRY_BACKEND: FieldType = Message(&[
+    ("port", Number),
+    ("log_format", STRINGS),
+    ("grpc", Message(&[("initial_metadata", List(&STRINGS))])),
+    ("http", Message(&[("headers", List(&STRINGS))])),
+]);
 const AUTHORIZER: FieldType = Message(&[
     ("port", Number),
     ("fail_open", Bool),

@@ -60,7 +60,7 @@ pub(crate) fn merge_logs(
         let explicit = Some(&log.providers).filter(|explicit| !explicit.is_empty());
         for name in explicit.unwrap_or(&providers) {
             let mut access_log = match provider(name) {
-                Ok(Sink::Log(access_log)) => access_log,
+                Ok(Sink::Log(access_log)) => *access_log,
                 // Without a usable provider, fall back to the proxy's native log format.
                 _ => wire::AccessLog {
                     format: Some(Format::Own(())),

@@ -8,6 +8,7 @@ use proto::waypoint as wire;
 use proto::waypoint::access_log::Format;
 use serde_json::{Map, Value};
 
+use super::otlp::{self, Environment};
 use super::{ProviderRef, Signal};
 use crate::input::route::values::check_regex;
 use crate::object::Problem;
@@ -29,9 +30,18 @@ const DEFAULT_TEXT: &str = "[%START_TIME%] \"%REQ(:METHOD)% %REQ(X-ENVOY-ORIGINA
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum Sink {
     /// Lines on standard output, or records and spans for a collector.
-    Log(wire::AccessLog),
+    Log(Box<wire::AccessLog>),
     /// B3 header propagation, without span reporting.
     Zipkin,
+}
+
+impl Sink {
+    pub(crate) fn collector_mut(&mut self) -> Option<&mut wire::Collector> {
+        match self {
+            Self::Log(log) => log.collector.as_mut(),
+            Self::Zipkin => None,
+        }
+    }
 }
 
 /// Looks up a provider by name. `envoy` is built in, and logs in `format` if that is set.
@@ -45,14 +55,14 @@ pub(crate) fn lookup_sink(
 ) -> Result<Sink, String> {
     match configured(name) {
         Some(found) => found,
-        None if name == ENVOY => Ok(Sink::Log(wire::AccessLog {
+        None if name == ENVOY => Ok(Sink::Log(Box::new(wire::AccessLog {
             format: Some(
                 format
                     .cloned()
                     .unwrap_or_else(|| Format::Text(DEFAULT_TEXT.to_owned())),
             ),
             ..wire::AccessLog::default()
-        })),
+        }))),
         None => Err("is not among the mesh's extensionProviders".to_owned()),
     }
 }
@@ -94,24 +104,25 @@ pub(crate) fn parse_provider(
     key: &str,
     collector: Option<wire::Collector>,
     settings: &Map<String, Value>,
+    environment: Option<&Environment>,
 ) -> Result<Sink, String> {
     let text = |field: &str| settings.get(field).and_then(Value::as_str);
     match key {
-        "opentelemetry" if settings.contains_key("http") => {
-            Err("opentelemetry.http: waypoints support only OTLP over gRPC".to_owned())
-        }
         "opentelemetry" | "envoyOtelAls" => {
-            let collector = collector.ok_or_else(|| format!("{key}.service: is missing"))?;
+            let mut collector = collector.ok_or_else(|| format!("{key}.service: is missing"))?;
+            otlp::add_transport(&mut collector, settings, environment)
+                .map_err(|error| format!("{key}.{error}"))?;
+
             let (format, mut attributes) = format(settings);
             if let Some(name) = text("logName") {
                 attributes.insert("log_name".to_owned(), name.replace('%', "%%"));
             }
-            Ok(Sink::Log(wire::AccessLog {
+            Ok(Sink::Log(Box::new(wire::AccessLog {
                 format: Some(format),
                 collector: Some(collector),
                 attributes,
                 filter: None,
-            }))
+            })))
         }
         "zipkin" => Ok(Sink::Zipkin),
         "envoyFileAccessLog" => {
@@ -126,19 +137,31 @@ pub(crate) fn parse_provider(
                 true => format,
                 false => Format::Json(wire::JsonFormat { fields }),
             };
-            Ok(Sink::Log(wire::AccessLog {
+            Ok(Sink::Log(Box::new(wire::AccessLog {
                 format: Some(format),
                 ..wire::AccessLog::default()
-            }))
+            })))
         }
         _ => Err(format!("is of kind {key}, which waypoints can't send to")),
     }
 }
 
 /// What a provider's settings ask for in vain.
-pub(crate) fn ignored_settings(settings: &Map<String, Value>) -> Vec<Problem> {
+pub(crate) fn ignored_settings(key: &str, settings: &Map<String, Value>) -> Vec<Problem> {
+    // An object that refers to a provider of another kind gets a finding.
+    let known: &[&str] = match key {
+        "opentelemetry" | "envoyOtelAls" => {
+            &["service", "port", "grpc", "http", "logName", "logFormat"]
+        }
+        "envoyFileAccessLog" => &["path", "logFormat"],
+        _ => return Vec::new(),
+    };
+    let unknown = settings.keys().filter(|key| !known.contains(&key.as_str()));
+    let unknown = unknown.map(|key| Problem::new(key, "is not supported and has no effect"));
+    let mut problems = Vec::from_iter(unknown);
+
     let (text, labels) = format(settings);
-    let mut problems = unsupported_variables("logFormat.text", &text);
+    problems.extend(unsupported_variables("logFormat.text", &text));
     let labels = Format::Json(wire::JsonFormat { fields: labels });
     problems.extend(unsupported_variables("logFormat.labels", &labels));
     problems

@@ -30,20 +30,23 @@ fn configured(name: &str) -> Option<Result<Sink, String>> {
         namespace: String::new(),
         hostname: "otel.obs".to_owned(),
         port: 4317,
+        ..wire::Collector::default()
     });
     let settings = json!({"logFormat": {"labels": {"code": "%RESPONSE_CODE%"}}});
     Some(match name {
-        "otel" => parse_provider("opentelemetry", collector, &serde_json::Map::new()),
+        "otel" => parse_provider("opentelemetry", collector, &serde_json::Map::new(), None),
         "als" => parse_provider(
             "envoyOtelAls",
             collector,
             settings.as_object().expect("one"),
+            None,
         ),
-        "zip" => parse_provider("zipkin", None, &serde_json::Map::new()),
+        "zip" => parse_provider("zipkin", None, &serde_json::Map::new(), None),
         "own" => parse_provider(
             "envoyFileAccessLog",
             None,
             settings.as_object().expect("one"),
+            None,
         ),
         _ => return None,
     })
