@@ -2,13 +2,14 @@
 //! Compiles the schemas with protox, so that building needs no protoc.
 
 /// Every schema, by owner.
-const SCHEMAS: [&str; 26] = [
+const SCHEMAS: [&str; 27] = [
     "istio/workload.proto",
     "istio/security.proto",
     "istio/zds.proto",
     "istio/ca.proto",
     "envoy/discovery.proto",
     "envoy/auth.proto",
+    "envoy/ratelimit.proto",
     "mesh/handover.proto",
     "mesh/cluster.proto",
     "mesh/connection_logs.proto",

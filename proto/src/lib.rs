@@ -199,6 +199,11 @@ impl std::fmt::Debug for waypoint::PluginVariable {
 }
 
 package! {
+    /// `envoy.service.ratelimit.v3`: the calls to a rate limit server.
+    ratelimit = "envoy.service.ratelimit.v3"
+}
+
+package! {
     /// `culvert.telemetry`: ztunnel's access log settings.
     telemetry = "culvert.telemetry"
 }

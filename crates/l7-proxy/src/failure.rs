@@ -265,6 +265,8 @@ pub enum Flag {
     Overflow,
     /// The route's rate limit is exceeded.
     RateLimited,
+    /// The call to the server that the route's rate limit names has failed.
+    RateLimitServiceError,
     /// The client disconnected before the response was complete.
     DownstreamConnectionTermination,
     /// The client violated the protocol.
@@ -296,6 +298,7 @@ impl Flag {
             Self::UpstreamRetryLimit => "URX",
             Self::Overflow => "UO",
             Self::RateLimited => "RL",
+            Self::RateLimitServiceError => "RLSE",
             Self::DownstreamConnectionTermination => "DC",
             Self::DownstreamProtocolError => "DPE",
             Self::Denied => "DENY",
@@ -320,7 +323,7 @@ impl Flag {
             Self::UpstreamConnectionTermination => Code::BackendProtocol,
             Self::UpstreamTimeout => Code::Timeout,
             Self::Overflow => Code::Overflow,
-            Self::RateLimited => Code::RateLimited,
+            Self::RateLimited | Self::RateLimitServiceError => Code::RateLimited,
             Self::DownstreamConnectionTermination => Code::Closed,
             Self::DownstreamProtocolError => Code::InvalidRequest,
             Self::Denied => Code::Denied,
@@ -342,6 +345,7 @@ impl Flag {
             Self::FaultInjected => 10,
             Self::RateLimited => 11,
             Self::ExternalAuthorization => 12,
+            Self::RateLimitServiceError => 13,
             Self::DownstreamConnectionTermination => 14,
             Self::UpstreamRetryLimit => 15,
             Self::DownstreamProtocolError => 18,
@@ -368,7 +372,11 @@ impl Flag {
     pub(crate) fn is_denial(self) -> bool {
         matches!(
             self,
-            Self::Denied | Self::ExternalAuthorization | Self::Identity | Self::RateLimited
+            Self::Denied
+                | Self::ExternalAuthorization
+                | Self::Identity
+                | Self::RateLimited
+                | Self::RateLimitServiceError
         )
     }
 }

@@ -26,6 +26,7 @@ mod outgoing;
 mod payload;
 #[cfg(feature = "wasm")]
 mod plugins;
+mod provider;
 mod reauthorize;
 mod recheck;
 mod reply;
@@ -277,6 +278,14 @@ impl<'c> RequestContext<'c> {
         }
         let matched = ingress::find_route(self.downstream, &request)?;
         let action = self.match_route(port, matched.as_ref(), &mut request)?;
+        if let Some(rule) = action.as_ref().and_then(RouteAction::rule)
+            && rule
+                .limit
+                .as_ref()
+                .is_some_and(|limit| limit.shared.is_some())
+        {
+            Box::pin(self.ask_rate_limit_server(&policies, rule, &request.head.headers)).await?;
+        }
         if let Some(action) = action
             .as_ref()
             .filter(|action| action.authorizers().next().is_some())

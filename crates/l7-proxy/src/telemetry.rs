@@ -84,6 +84,11 @@ const RATE_LIMITED: (&str, &str) = (
     "Requests rejected by a rate limit, by route",
 );
 
+const RATE_LIMIT_CHECKS: (&str, &str) = (
+    "culvert_rate_limit_checks_total",
+    "Calls to a rate limit server, by result: allowed, denied, error, or passed (failed open)",
+);
+
 const PLUGIN_FAILED_STREAMS: (&str, &str) = (
     "culvert_wasm_failed_streams_total",
     "Requests and connections that a plugin could not process or closed, by reason and by action: rejected or bypassed",
@@ -117,9 +122,9 @@ pub struct Recorder {
     pub(crate) exporters: Exporters,
 }
 
-/// The `result` label of an ext_authz check.
+/// The `result` label of a call to an authorizer or a rate limit server.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub enum ExtAuthzResult {
+pub enum ProviderResult {
     Allowed,
     Denied,
     /// The check failed, and the request was denied.
@@ -128,7 +133,7 @@ pub enum ExtAuthzResult {
     FailedOpen,
 }
 
-impl ExtAuthzResult {
+impl ProviderResult {
     fn as_str(self) -> &'static str {
         match self {
             Self::Allowed => "allowed",
@@ -265,7 +270,12 @@ impl Recorder {
         proxy_core::network_policies::describe_metrics(&metrics);
         for (name, help) in FAMILIES
             .into_iter()
-            .chain([EXT_AUTHZ_CHECKS, JWT_REJECTIONS, RATE_LIMITED])
+            .chain([
+                EXT_AUTHZ_CHECKS,
+                JWT_REJECTIONS,
+                RATE_LIMITED,
+                RATE_LIMIT_CHECKS,
+            ])
             .chain([
                 PLUGIN_FAILED_STREAMS,
                 PLUGIN_REPLIES,
@@ -366,7 +376,7 @@ impl Recorder {
     }
 
     /// Counts an ext_authz check.
-    pub(crate) fn count_ext_authz_check(&self, authorizer: &str, result: ExtAuthzResult) {
+    pub(crate) fn count_ext_authz_check(&self, authorizer: &str, result: ProviderResult) {
         let labels = [("authorizer", authorizer), ("result", result.as_str())];
         self.metrics
             .counter(EXT_AUTHZ_CHECKS.0, &labels)
@@ -381,6 +391,13 @@ impl Recorder {
     pub(crate) fn count_rate_limited(&self, route: &str) {
         self.metrics
             .counter(RATE_LIMITED.0, &[("route", route)])
+            .increment(1);
+    }
+
+    pub(crate) fn count_rate_limit_check(&self, server: &str, result: ProviderResult) {
+        let labels = [("server", server), ("result", result.as_str())];
+        self.metrics
+            .counter(RATE_LIMIT_CHECKS.0, &labels)
             .increment(1);
     }
 

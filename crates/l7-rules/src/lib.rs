@@ -12,7 +12,8 @@
 //! | [`attributes`] | the values of Envoy's attributes, for plugins and telemetry |
 //! | [`cluster`] | Istio's cluster names, and how the proxy reaches a service that it calls itself |
 //! | [`plugin`] | selection of Wasm plugins |
-//! | [`rate_limit`] | token buckets |
+//! | [`provider`] | calls to authorizers and rate limit servers |
+//! | [`rate_limit`] | token buckets, and the protocol of rate limit servers |
 //! | [`traffic`] | traffic policy: retries, timeouts, circuit breaker, outlier detection, locality, TLS settings |
 //! | [`balance`] | load balancing |
 //! | [`telemetry`] | access log formats, metric overrides, tracing settings |
@@ -30,6 +31,7 @@ pub mod gateway;
 pub mod gateway_policy;
 mod pattern;
 pub mod plugin;
+pub mod provider;
 pub mod rate_limit;
 pub mod route;
 mod rule_name;

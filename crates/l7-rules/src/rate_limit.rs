@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Local rate limiting per route: token buckets in this process, either one for all requests or one per client.
+//! Rate limiting per route: token buckets in this process, either one for all requests or one per client. A limit may also
+//! name a [`RateLimitServer`], which counts for all processes.
 //!
 //! Uses GCRA: a bucket is a single timestamp, the time at which it is full again, and each request advances it by one
 //! refill interval.
@@ -18,9 +19,11 @@ use spiffe::SpiffeId;
 
 mod buckets;
 mod port;
+mod server;
 
 pub use buckets::{BucketStore, MAX_BUCKETS};
 pub use port::PortLimits;
+pub use server::{RateLimitServer, ServerError, SharedLimit};
 
 /// Upper bound for `requests` and `burst` in a route's annotation.
 const MAX_REQUESTS: u32 = 1_000_000;
@@ -43,6 +46,7 @@ pub struct RateLimit {
     buckets: Arc<str>,
     rate: Rate,
     key_by: BucketKey,
+    pub shared: Option<SharedLimit>,
 }
 
 /// A bucket's capacity and refill rate.
@@ -116,6 +120,7 @@ impl RateLimit {
                 burst,
             },
             key_by,
+            shared: SharedLimit::compile(&limit.server, requests, per)?,
         })
     }
 

@@ -14,6 +14,7 @@ use crate::authz::ext_authz::{Authorizer, ExtAuthzConfig};
 use crate::authz::jwt::{JwtRule, JwtRuleError};
 use crate::authz::rbac::{Policy, PolicyError};
 use crate::plugin::{PluginError, PluginList};
+use crate::rate_limit::RateLimitServer;
 use crate::telemetry::Telemetry;
 use crate::validate::path::Normalization;
 use crate::{pattern, telemetry};
@@ -35,6 +36,8 @@ pub struct Settings {
     /// The mesh's trust domain and its aliases.
     pub trust_domains: Box<[Box<str>]>,
     pub authorizers: Box<[Authorizer]>,
+    /// The valid ones. A limit that names another refuses its requests.
+    pub rate_limit_servers: Box<[RateLimitServer]>,
     /// Whether responses name the deciding policy rule in a header.
     pub explain: bool,
     /// Whether requests to hosts outside the cluster keep the headers with the client's identity and address.
@@ -108,6 +111,11 @@ impl Settings {
             trusted_gateways: waypoint.trusted_gateways.as_slice().into(),
             trust_domains: trust_domains.map(|domain| domain.as_str().into()).collect(),
             authorizers: authorizers.collect(),
+            rate_limit_servers: waypoint
+                .rate_limit_servers
+                .iter()
+                .flat_map(RateLimitServer::compile)
+                .collect(),
             explain: waypoint.explain,
             names_client_outside: waypoint.names_client_outside,
             deny_all: deny_all.collect(),

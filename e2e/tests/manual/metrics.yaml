@@ -107,6 +107,7 @@ sections:
     culvert_gateway_connections_refused_total: [counter, reason, "`reason` is `connection_limit`, `handshake_limit`, `handshake_timeout`, `inactivity_timeout`, `proxy_header`, `client_hello`, `no_listener`, `no_certificate`, `client_certificate`, `handshake` or `listener_removed`."]
     culvert_gateway_unbound_ports: [gauge, "", ""]
     culvert_handshakes_refused_total: [counter, reason, "`reason` is as for ztunnel."]
+    culvert_rate_limit_checks_total: [counter, server result, ""]
     culvert_rate_limited_requests_total: [counter, route, ""]
     culvert_route_request_duration_milliseconds: [histogram, route response_code_class destination_service_namespace destination_service_name grpc_response_status response_flags, "Only gRPC requests have `grpc_response_status`, and only denied ones `response_flags`."]
     culvert_route_requests_total: [counter, route response_code_class, ""]

@@ -802,7 +802,8 @@ fn waypoint_settings_and_policies() {
     let rule = |clauses| waypoint::PolicyRule { index: 7, clauses };
     check(
         waypoint::Waypoint {
-            names_client_outside: false,
+            rate_limit_servers: Vec::new(),
+        names_client_outside: false,
             plugins: Vec::new(),
             namespace: text("n"),
             name: text("w"),
@@ -1208,6 +1209,7 @@ fn waypoint_telemetry() {
 #[test]
 fn waypoint_rate_limits() {
     let limit = waypoint::RateLimit {
+        server: String::new(),
         requests: 5,
         per: Some(prost_types::Duration {
             seconds: 1,

@@ -30,6 +30,7 @@ mod plugin_loading;
 mod plugins;
 mod policies;
 mod protocols;
+mod rate_limit_server;
 mod rejected;
 mod resilience;
 mod retries;

@@ -14,7 +14,7 @@ use proto::waypoint::{
 
 use crate::harness::{TestEnv, application, get, host, with_timeout};
 
-fn route_table(limit: Option<RateLimit>) -> RouteTable {
+pub(crate) fn route_table(limit: Option<RateLimit>) -> RouteTable {
     let rule = |prefix: &str| HttpRule {
         matches: vec![HttpMatch {
             path: Some(PathMatch {
@@ -49,8 +49,9 @@ fn route_table(limit: Option<RateLimit>) -> RouteTable {
     }
 }
 
-fn hourly(requests: u32, key: Option<By>) -> RateLimit {
+pub(crate) fn hourly(requests: u32, key: Option<By>) -> RateLimit {
     RateLimit {
+        server: String::new(),
         requests,
         per: Some(prost_types::Duration {
             seconds: 3600,

@@ -372,6 +372,7 @@ fn flag_description(flag: Flag) -> &'static str {
         Flag::UpstreamRetryLimit => "upstream retry limit exceeded",
         Flag::Overflow => "overflow",
         Flag::RateLimited => "too many requests",
+        Flag::RateLimitServiceError => "rate limit service error",
         Flag::DownstreamConnectionTermination => "client gone",
         Flag::DownstreamProtocolError => "malformed request",
         Flag::Denied => "access denied",

@@ -17,13 +17,14 @@ use std::net::SocketAddr;
 use std::time::{Duration, SystemTime};
 
 use ::http::header::{self, HeaderMap, HeaderName};
-use ::http::uri::PathAndQuery;
-use ::http::{Method, StatusCode, request, response};
+use ::http::{StatusCode, request, response};
 use bytes::Bytes;
 use proto::waypoint as wire;
 
 pub use self::check_result::{CheckError, CheckResult, DeniedResponse, HeaderMutations};
 use self::http::HttpCheckConfig;
+pub use crate::provider::CheckCall;
+use crate::provider::ProviderService;
 use crate::route::RouteRequest;
 
 /// Maximum bytes read from the body of an authorizer's response.
@@ -47,13 +48,7 @@ pub struct Authorizer {
 /// How to call an authorizer.
 #[derive(Debug)]
 pub struct ExtAuthzConfig {
-    /// The namespace of the authorizer's service. If empty: the waypoint's own if it has the hostname, or else the only
-    /// one that has it. If several others have it, the check ends in an error.
-    pub namespace: Box<str>,
-    pub hostname: Box<str>,
-    pub port: u16,
-    /// Timeout of one check, including the response.
-    pub timeout: Duration,
+    pub service: ProviderService,
     pub on_error: OnError,
     /// Set if the request body is included in the check.
     pub body: Option<BodyLimit>,
@@ -115,16 +110,6 @@ pub struct CheckPeer<'r> {
     pub principal: &'r str,
 }
 
-/// The HTTP request that is sent to an authorizer.
-#[derive(Debug, Clone)]
-pub struct CheckCall {
-    pub method: Method,
-    pub path: PathAndQuery,
-    /// Includes `host`.
-    pub headers: HeaderMap,
-    pub body: Bytes,
-}
-
 /// Indicates to the authorizer whether the body was truncated.
 const PARTIAL_BODY: HeaderName = HeaderName::from_static("x-envoy-auth-partial-body");
 
@@ -145,18 +130,15 @@ impl Authorizer {
 
 impl ExtAuthzConfig {
     fn compile(authorizer: &wire::Authorizer) -> Result<Self, String> {
-        let port = u16::try_from(authorizer.port).ok().filter(|port| *port > 0);
-        let port = port.ok_or_else(|| format!("{} is not a valid port", authorizer.port))?;
-        if authorizer.hostname.is_empty() {
-            return Err("hostname is empty".to_owned());
-        }
-        let timeout = match authorizer.timeout {
-            None => DEFAULT_TIMEOUT,
-            Some(time) => Duration::try_from(time)
-                .ok()
-                .filter(|time| !time.is_zero())
-                .ok_or("timeout must be positive")?,
-        };
+        let service = ProviderService::compile(
+            &authorizer.namespace,
+            &authorizer.hostname,
+            authorizer.port,
+            authorizer
+                .timeout
+                .map_or(Ok(DEFAULT_TIMEOUT), Duration::try_from)
+                .unwrap_or_default(),
+        )?;
         let on_error = match (authorizer.fail_open, authorizer.status_on_error) {
             (true, _) => OnError::FailOpen,
             (false, 0) => OnError::Deny(StatusCode::FORBIDDEN),
@@ -178,10 +160,7 @@ impl ExtAuthzConfig {
             )),
         });
         Ok(Self {
-            namespace: authorizer.namespace.as_str().into(),
-            hostname: authorizer.hostname.as_str().into(),
-            port,
-            timeout,
+            service,
             on_error,
             body: body.transpose()?,
             protocol: match &authorizer.protocol {

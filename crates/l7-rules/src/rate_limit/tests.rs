@@ -12,6 +12,7 @@ fn limit(requests: u32, seconds: i64, burst: u32, by: Option<WireBy>) -> RateLim
 
 fn limit_of(route: &str, requests: u32, seconds: i64, burst: u32, by: Option<WireBy>) -> RateLimit {
     let wire = wire::RateLimit {
+        server: String::new(),
         requests,
         per: Some(prost_types::Duration { seconds, nanos: 0 }),
         burst,
@@ -182,6 +183,7 @@ fn headers_round_up_to_whole_seconds() {
 fn invalid_limit_is_rejected_with_its_field_name() {
     let check = |change: fn(&mut wire::RateLimit), expected: &str| {
         let mut wire = wire::RateLimit {
+            server: String::new(),
             requests: 1,
             per: Some(prost_types::Duration {
                 seconds: 1,

@@ -6,58 +6,33 @@
 //! The authorizers of a route's ExternalAuth filters are called in the same way, once the request is routed.
 
 use std::sync::Arc;
-use std::time::{Duration, Instant, SystemTime};
+use std::time::SystemTime;
 
 use admin_api::cause::{Cause, Code, ObjectRef};
 use http::request::Parts;
 use http::{HeaderMap, StatusCode};
-use http_body_util::{BodyExt as _, Limited};
 use l7_rules::authz::ext_authz::{
     BodyLimit, BufferedBody, CheckError, CheckInput, CheckPeer, CheckResult, DeniedResponse,
-    ExtAuthzConfig, HeaderMutations, MAX_RESPONSE_BYTES, OnError,
+    ExtAuthzConfig, HeaderMutations, OnError,
 };
 use l7_rules::authz::rbac::{CustomMatch, Decision, RuleRef, Verdict};
-use l7_rules::cluster::{ClusterError, ClusterName};
-use l7_rules::route::{self, Protocol, RouteAction};
-use l7_rules::traffic::retry::RetryPolicy;
-use l7_rules::traffic::timeouts::Timeouts;
+use l7_rules::route::{self, RouteAction};
 use spiffe::SpiffeId;
 use tokio::time::timeout;
 
 use super::{Filter, FilterRequest, FilterState};
-use crate::body;
 use crate::body::RequestBody;
 use crate::downstream::DownstreamConnection;
-use crate::failure::Denial;
-use crate::failure::{Failure, Flag};
+use crate::failure::{Denial, Flag};
 use crate::policy::EffectivePolicies;
-use crate::request::attempt::{Forwarder, Origin};
-use crate::request::outgoing::OutgoingHead;
+use crate::request::provider::{CheckFailure, Provider};
 use crate::request::reply::LocalReply;
-use crate::request::target::UpstreamTarget;
 use crate::request::uri::NormalizedUri;
 use crate::request::{ClientRequest, RequestContext, routing};
-use crate::telemetry::ExtAuthzResult;
+use crate::telemetry::ProviderResult;
 
 /// Stands for the authorizers of all routes in metrics, so that no namespace can use up the series.
 const ROUTE_AUTHORIZER_LABEL: &str = "ExternalAuth";
-
-/// Why a check produced no result.
-#[derive(Debug, thiserror::Error)]
-enum CheckFailure {
-    #[error("{0}")]
-    Upstream(#[from] Failure),
-    #[error("{0}")]
-    Invalid(#[from] CheckError),
-    #[error("no response within {0:?}")]
-    Timeout(Duration),
-    #[error("{0}")]
-    UnknownService(String),
-    #[error("{0}")]
-    Cluster(#[from] ClusterError),
-    #[error("the response is incomplete or larger than {MAX_RESPONSE_BYTES} bytes: {0}")]
-    Body(body::Error),
-}
 
 /// The outcome of one ext_authz check.
 enum CheckOutcome {
@@ -72,12 +47,12 @@ enum CheckOutcome {
 }
 
 impl CheckOutcome {
-    fn metric_result(&self) -> ExtAuthzResult {
+    fn metric_result(&self) -> ProviderResult {
         match self {
-            Self::Allowed(_) => ExtAuthzResult::Allowed,
-            Self::Denied(_) => ExtAuthzResult::Denied,
-            Self::FailedOpen(_) => ExtAuthzResult::FailedOpen,
-            Self::FailedClosed(..) | Self::UnknownAuthorizer(_) => ExtAuthzResult::Error,
+            Self::Allowed(_) => ProviderResult::Allowed,
+            Self::Denied(_) => ProviderResult::Denied,
+            Self::FailedOpen(_) => ProviderResult::FailedOpen,
+            Self::FailedClosed(..) | Self::UnknownAuthorizer(_) => ProviderResult::Error,
         }
     }
 
@@ -343,7 +318,7 @@ impl RequestContext<'_> {
         limit: BodyLimit,
         body: &mut RequestBody,
     ) -> Result<BufferedBody, (StatusCode, String)> {
-        let read_timeout = callee.config.timeout;
+        let read_timeout = callee.config.service.timeout;
         let quota = &self.downstream.proxy.body_quota;
         let Some(permit) = quota.acquire(callee.charged_to, limit.max_bytes) else {
             let message = "buffer limit for ext_authz request bodies reached".to_owned();
@@ -400,85 +375,13 @@ impl RequestContext<'_> {
             },
             time: SystemTime::now(),
         })?;
-        let forwarder = Forwarder {
-            proxy,
-            peer,
-            origin: Origin::Proxy,
-            target: self.authorizer_target(callee)?,
-            retry: &RetryPolicy::safe(),
-            deadlines: Timeouts::default().start(Instant::now()),
-            pin: None,
-            hash_key: None,
-        };
-        let version = forwarder.target.own_version();
-        let request = OutgoingHead {
-            method: call.method,
-            path: call.path,
-            headers: call.headers,
-        };
-        let round_trip = async {
-            let mut has_retried = false;
-            let (response, guard) = loop {
-                let tls = forwarder.target.policy.tls.as_deref();
-                let request = request.clone().into_request(version, tls);
-                let request = request.map(|()| body::text(call.body.clone()));
-                match forwarder.send_once(version, request).await {
-                    // A check is safe to repeat, and may have raced with the close of a pooled connection.
-                    Err(Failure::Http { .. }) if !has_retried => has_retried = true,
-                    result => break result?,
-                }
-            };
-            let (parts, body) = response.into_parts();
-            let read = Limited::new(body, MAX_RESPONSE_BYTES).collect().await;
-            let read = read.map_err(CheckFailure::Body)?;
-            guard.lease.release();
-            let trailers = read.trailers().cloned();
-            Ok(config.decode(&parts, read.to_bytes(), trailers.as_ref())?)
-        };
-        let result = timeout(config.timeout, Box::pin(round_trip)).await;
-        result.unwrap_or(Err(CheckFailure::Timeout(config.timeout)))
-    }
 
-    /// Resolves the authorizer's service.
-    fn authorizer_target(&self, callee: Callee<'_>) -> Result<UpstreamTarget, CheckFailure> {
-        let config = callee.config;
-        let proxy = &self.downstream.proxy;
-        let xds = proxy.state.read();
-        let (namespace, host) = (&*config.namespace, &*config.hostname);
-        let lookup_namespace = match namespace {
-            "" => &*proxy.local.namespace,
-            namespace => namespace,
+        let provider = Provider {
+            service: &config.service,
+            destination: callee.destination,
+            is_grpc: config.is_grpc(),
         };
-        let mut candidates = xds.mesh.services_by_host(host);
-        let service = match (xds.mesh.service(lookup_namespace, host), namespace) {
-            (Some(service), _) => Ok(service),
-            (None, "") => match (candidates.next(), candidates.next()) {
-                (Some(service), None) => Ok(service),
-                (None, _) => Err(format!("unknown service {host}")),
-                (Some(_), Some(_)) => Err(format!("several namespaces have a service {host}")),
-            },
-            (None, namespace) => Err(format!("unknown service {namespace}/{host}")),
-        };
-        let service = service.map_err(CheckFailure::UnknownService)?;
-
-        let name = ClusterName {
-            host,
-            port: config.port,
-            subset: "",
-        };
-        let mut to = match callee.destination {
-            Some(to) => to.clone(),
-            None => xds.cluster(service, name, &proxy.local.namespace)?,
-        };
-        to.protocol = match to.protocol {
-            _ if config.is_grpc() => Protocol::Grpc,
-            Protocol::Http2 => Protocol::Http2,
-            _ => Protocol::Http1,
-        };
-        Ok(UpstreamTarget::for_own_request(
-            &proxy.endpoints,
-            service,
-            &to,
-        ))
+        let reply = provider.call(self.downstream, call).await?;
+        Ok(config.decode(&reply.head, reply.body, reply.trailers.as_ref())?)
     }
 }

@@ -5,9 +5,8 @@ use std::collections::BTreeMap;
 use std::time::UNIX_EPOCH;
 
 use bytes::Bytes;
-use http::header::{self, HeaderMap, HeaderName, HeaderValue};
-use http::uri::PathAndQuery;
-use http::{Method, StatusCode, response};
+use http::header::{self, HeaderMap, HeaderName};
+use http::{StatusCode, response};
 use prost::Message as _;
 use proto::auth::check_response::HttpResponse;
 use proto::auth::{self, attribute_context as context};
@@ -18,14 +17,9 @@ use super::{
     HeaderMutations, PARTIAL_BODY,
 };
 use crate::attributes::version_name;
-use crate::validate::path;
+use crate::provider;
 
 const CHECK_PATH: &str = "/envoy.service.auth.v3.Authorization/Check";
-const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
-const TRAILERS: HeaderValue = HeaderValue::from_static("trailers");
-const TIMEOUT: HeaderName = HeaderName::from_static("grpc-timeout");
-const STATUS: HeaderName = HeaderName::from_static("grpc-status");
-const MESSAGE: HeaderName = HeaderName::from_static("grpc-message");
 
 /// `included` names the request headers of the check; empty for all.
 pub(super) fn encode(
@@ -34,32 +28,7 @@ pub(super) fn encode(
     input: &CheckInput<'_>,
 ) -> CheckCall {
     let message = check_request(config, included, input);
-    let length = message.encoded_len();
-    let mut body = Vec::with_capacity(5 + length);
-    body.push(0);
-    let length = u32::try_from(length).expect("broken invariant: headers and bodies are bounded");
-    body.extend_from_slice(&length.to_be_bytes());
-    message
-        .encode(&mut body)
-        .expect("broken invariant: encoding into a Vec cannot fail");
-    let mut headers = HeaderMap::new();
-    let host = format!("{}:{}", config.hostname, config.port);
-    if let Ok(host) = HeaderValue::try_from(host) {
-        headers.insert(header::HOST, host);
-    }
-    headers.insert(header::CONTENT_TYPE, GRPC);
-    headers.insert(header::TE, TRAILERS);
-    // `grpc-timeout` allows at most eight digits.
-    let milliseconds = config.timeout.as_millis().clamp(1, 99_999_999);
-    if let Ok(timeout) = HeaderValue::try_from(format!("{milliseconds}m")) {
-        headers.insert(TIMEOUT, timeout);
-    }
-    CheckCall {
-        method: Method::POST,
-        path: PathAndQuery::from_static(CHECK_PATH),
-        headers,
-        body: body.into(),
-    }
+    provider::grpc_call(&config.service, CHECK_PATH, &message)
 }
 
 fn check_request(
@@ -150,51 +119,10 @@ pub(super) fn decode(
     body: &Bytes,
     trailers: Option<&HeaderMap>,
 ) -> Result<CheckResult, CheckError> {
-    if head.status != StatusCode::OK {
-        return Err(CheckError::Status(head.status.as_u16()));
-    }
-    // A trailers-only response has its status in the headers.
-    let candidates = [trailers, Some(&head.headers)];
-    let metadata = candidates
-        .into_iter()
-        .flatten()
-        .find(|metadata| metadata.contains_key(STATUS));
-    let metadata = metadata.ok_or(CheckError::Malformed("missing gRPC status"))?;
-    let text = |name: &HeaderName| {
-        let value = metadata.get(name).map(HeaderValue::as_bytes);
-        String::from_utf8_lossy(value.unwrap_or_default()).into_owned()
-    };
-    let code = text(&STATUS);
-    if code != "0" {
-        let mut message = percent_decode(&text(&MESSAGE));
-        message.truncate(message.floor_char_boundary(256));
-        return Err(CheckError::Grpc { code, message });
-    }
-    let malformed = CheckError::Malformed;
-    let (prefix, message) = body
-        .split_at_checked(5)
-        .ok_or(malformed("missing gRPC message"))?;
-    let length = u32::from_be_bytes([prefix[1], prefix[2], prefix[3], prefix[4]]);
-    if prefix[0] != 0 {
-        return Err(malformed("unexpected compressed message"));
-    }
-    if usize::try_from(length) != Ok(message.len()) {
-        return Err(malformed("expected exactly one message"));
-    }
+    let message = provider::grpc_reply(head, body, trailers)?;
     let response = auth::CheckResponse::decode(message);
-    let response = response.map_err(|_| malformed("not a CheckResponse"))?;
+    let response = response.map_err(|_| CheckError::Malformed("not a CheckResponse"))?;
     from_proto(response)
-}
-
-/// Percent-decodes a `grpc-message`. Invalid escapes are kept as they are.
-fn percent_decode(text: &str) -> String {
-    let (mut bytes, mut rest) = (Vec::new(), text.as_bytes());
-    while let Some(&first) = rest.first() {
-        let (byte, length) = path::escape(rest).map_or((first, 1), |byte| (byte, 3));
-        bytes.push(byte);
-        rest = &rest[length..];
-    }
-    String::from_utf8_lossy(&bytes).into_owned()
 }
 
 fn from_proto(response: auth::CheckResponse) -> Result<CheckResult, CheckError> {

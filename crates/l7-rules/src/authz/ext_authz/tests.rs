@@ -84,7 +84,7 @@ fn invalid_authorizer_config_reports_the_cause() {
         ..wire::Authorizer::default()
     };
     let usable = Authorizer::compile(&valid).config.unwrap();
-    assert_eq!(usable.timeout, Duration::from_secs(600));
+    assert_eq!(usable.service.timeout, Duration::from_secs(600));
     assert_eq!(usable.on_error, OnError::Deny(StatusCode::FORBIDDEN));
     type Mutation = fn(&mut wire::Authorizer);
     let cases: [(Mutation, &str); 7] = [

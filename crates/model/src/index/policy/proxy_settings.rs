@@ -64,6 +64,7 @@ impl Derivation for ProxySettings {
                 .map_or_else(Vec::new, |gateway| gateway.trusted_gateways.clone()),
             trust_domains,
             authorizers: authorizers(state, &name.namespace),
+            rate_limit_servers: rate_limit_servers(state, &name.namespace),
             explain: gateway.is_some_and(|gateway| gateway.explain_policies),
             names_client_outside: gateway.is_some_and(|gateway| gateway.names_client_outside),
             token_rules: Vec::new(),
@@ -111,4 +112,15 @@ fn authorizers(state: &State, client: &str) -> Vec<wire::Authorizer> {
         }
     }
     authorizers
+}
+
+/// The rate limit servers, as the proxies of a namespace call them.
+fn rate_limit_servers(state: &State, client: &str) -> Vec<wire::RateLimitServer> {
+    let mut servers = Vec::from_iter(state.mesh_config().rate_limit_servers().cloned());
+    for server in &mut servers {
+        if server.namespace.is_empty() {
+            server.namespace = provider_namespace(state, &server.hostname, client);
+        }
+    }
+    servers
 }

@@ -240,6 +240,7 @@ pub(crate) fn telemetry_sink(state: &State, name: &str) -> Result<Sink, String> 
                 telemetry::parse_provider(key, collector, settings, environment)
             }
             Ok(ProviderKind::Authorizer(_)) => Err("is an ext_authz provider".to_owned()),
+            Ok(ProviderKind::RateLimit(_)) => Err("is a rate limit server".to_owned()),
             Err(reason) => Err(reason.clone()),
         })
     })

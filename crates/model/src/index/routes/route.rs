@@ -187,6 +187,13 @@ impl Derivation for RouteStatus {
         let mut derived = Derived::<RouteUse>::default();
         derived.stored.backends = backends_with_aliases(state, route);
 
+        // Other routes must not be derived again when the mesh configuration changes.
+        if route.rate_limit_server().is_some() {
+            derived
+                .problems
+                .extend(route.rate_limit_server_problem(state.mesh_config()));
+        }
+
         match id.kind {
             // These have no conditions.
             Kind::ServiceProfile | Kind::Ingress => {

@@ -110,8 +110,35 @@ impl MeshConfig {
                 &provider.name,
                 format!("is of kind {key}, which is not an ext_authz provider"),
             ),
+            Ok(ProviderKind::RateLimit(_)) => {
+                invalid(&provider.name, "is a rate limit server".to_owned())
+            }
             Err(reason) => invalid(&provider.name, reason.clone()),
         })
+    }
+
+    /// The usable rate limit servers.
+    pub(crate) fn rate_limit_servers(&self) -> impl Iterator<Item = &wire::RateLimitServer> {
+        self.providers
+            .iter()
+            .filter_map(|provider| match &provider.kind {
+                Ok(ProviderKind::RateLimit(server)) => Some(&**server),
+                _ => None,
+            })
+    }
+
+    /// Why a rate limit cannot use the provider `name`, or `None` if it can.
+    pub(crate) fn rate_limit_server_error(&self, name: &str) -> Option<String> {
+        let mut providers = self.providers.iter();
+        match providers
+            .find(|provider| provider.name == name)
+            .map(|provider| &provider.kind)
+        {
+            Some(Ok(ProviderKind::RateLimit(_))) => None,
+            Some(Ok(_)) => Some("is not of kind rateLimit".to_owned()),
+            Some(Err(reason)) => Some(format!("cannot be used ({reason})")),
+            None => Some("is not among the mesh's extensionProviders".to_owned()),
+        }
     }
 
     /// Whether proxies call this host as an extension provider.
@@ -121,6 +148,7 @@ impl MeshConfig {
             .flat_map(|provider| &provider.kind)
             .any(|kind| match kind {
                 ProviderKind::Authorizer(authorizer) => authorizer.hostname == host,
+                ProviderKind::RateLimit(server) => server.hostname == host,
                 ProviderKind::Other { backend, .. } => backend
                     .as_ref()
                     .is_some_and(|backend| backend.hostname == host),

@@ -31,6 +31,7 @@ pub(crate) fn to_proto(
         name: format!("HTTPLocalRateLimitPolicy {namespace}/{}", policy.name),
         key,
         limit: Some(wire::RateLimit {
+            server: String::new(),
             requests: rate.min(MAX_RATE),
             per: Some(proto_duration(Duration::from_secs(1))),
             burst: 0,

@@ -6,9 +6,10 @@
 //! 10/1s; burst=30                 a burst of 30
 //! 10/1s; by=identity              per client mTLS identity
 //! 10/1s; by=header:x-api-key      per value of the header
+//! 100/1m; server=shared           for all replicas together, counted by that extension provider
 //! ```
 //!
-//! All rules of the route share the limit. Each waypoint process counts separately. An invalid annotation makes all
+//! All rules of the route share the limit. Without a server, each proxy process counts separately. An invalid annotation makes all
 //! rules of the route return an error, so that a typo does not remove the limit.
 
 use k8s_openapi::apimachinery::pkg::apis::meta::v1::ObjectMeta;
@@ -16,7 +17,8 @@ use proto::waypoint as wire;
 use proto::waypoint::rate_limit::By;
 
 use super::{Route, RouteError, RouteErrors, Rules, values};
-use crate::object::annotation;
+use crate::input::istio::mesh_config::MeshConfig;
+use crate::object::{Problem, annotation};
 use crate::status::summarize;
 use crate::wellknown;
 
@@ -42,8 +44,7 @@ pub(crate) fn apply(mut route: Route, metadata: &ObjectMeta) -> Route {
         Ok(limit) => route.rate_limit = Some(limit),
         Err(message) => {
             let mut errors = RouteErrors::default();
-            let field = format!("metadata.annotations[{}]", wellknown::RATE_LIMIT);
-            errors.add(field, message);
+            errors.add(field(), message);
             route.invalidate(&errors.0);
             route.errors.extend(errors.0);
         }
@@ -51,7 +52,24 @@ pub(crate) fn apply(mut route: Route, metadata: &ObjectMeta) -> Route {
     route
 }
 
+fn field() -> String {
+    format!("metadata.annotations[{}]", wellknown::RATE_LIMIT)
+}
+
 impl Route {
+    pub(crate) fn rate_limit_server(&self) -> Option<&str> {
+        let name = &self.rate_limit.as_ref()?.server;
+        (!name.is_empty()).then_some(name)
+    }
+
+    /// Why the server that its limit names cannot be used.
+    pub(crate) fn rate_limit_server_problem(&self, config: &MeshConfig) -> Option<Problem> {
+        let name = self.rate_limit_server()?;
+        let reason = config.rate_limit_server_error(name)?;
+        let reason = format!("the server {name:?} {reason}, so the route's requests get 500");
+        Some(Problem::new(field(), reason))
+    }
+
     /// Makes all its HTTP rules return an error.
     fn invalidate(&mut self, errors: &[RouteError]) {
         let (rules, vs_rules) = match &mut self.rules {
@@ -93,15 +111,28 @@ fn parse(text: &str) -> Result<wire::RateLimit, String> {
         {
             Some(("burst", burst)) if limit.burst == 0 => limit.burst = parse_count(burst)?,
             Some(("by", by)) if limit.by.is_none() => limit.by = Some(parse_key(by)?),
-            Some(("burst" | "by", _)) => return Err(format!("{part:?} is duplicated")),
+            Some(("server", name)) if limit.server.is_empty() => {
+                limit.server = parse_server(name, period)?
+            }
+            Some(("burst" | "by" | "server", _)) => return Err(format!("{part:?} is duplicated")),
             _ => {
                 return Err(format!(
-                    "{part:?} is neither burst=N nor by=identity nor by=header:NAME"
+                    "{part:?} is neither burst=N nor by=identity nor by=header:NAME nor server=NAME"
                 ));
             }
         }
     }
     Ok(limit)
+}
+
+fn parse_server(name: &str, period: std::time::Duration) -> Result<String, String> {
+    if !values::is_token(name) {
+        return Err(format!("{name:?} is not the name of an extension provider"));
+    }
+    if !matches!(period.as_millis(), 1000 | 60_000 | 3_600_000 | 86_400_000) {
+        return Err("with a server, the period must be 1s, 1m, 1h or 24h".to_owned());
+    }
+    Ok(name.to_owned())
 }
 
 fn parse_count(text: &str) -> Result<u32, String> {
@@ -134,6 +165,7 @@ mod tests {
                 per: Some(prost_types::Duration { seconds, nanos: 0 }),
                 burst,
                 by,
+                server: String::new(),
             };
             assert_eq!(parse(text), Ok(limit), "{text}");
         };
@@ -184,6 +216,8 @@ mod tests {
         check("1/1s; burst=2; burst=3", "is duplicated");
         check("1/1s; by=ip", "by=ip is neither");
         check("1/1s; by=header:a b", "is neither");
+        check("1/10s; server=a", "the period must be 1s, 1m, 1h or 24h");
+        check("1/1s; server=", "is not the name of an extension provider");
         check("1/1s;", "\"\" is neither burst=N");
     }
 }

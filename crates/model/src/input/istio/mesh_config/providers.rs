@@ -1,15 +1,19 @@
 // SPDX-License-Identifier: Apache-2.0
-//! MeshConfig's `extensionProviders`: ext_authz servers for CUSTOM policies, and telemetry backends.
+//! MeshConfig's `extensionProviders`: ext_authz servers for CUSTOM policies, rate limit servers, and telemetry backends.
 //!
 //! An invalid provider does not affect the others. Its error is reported on each object that refers to it.
 
 mod ext_authz;
+mod rate_limit;
+
+use std::time::Duration;
 
 use proto::waypoint as wire;
 use serde_json::{Map, Value};
 
 use super::field;
 use crate::input::istio::telemetry;
+use crate::input::route;
 use crate::object::Problem;
 
 /// A named extension provider.
@@ -26,6 +30,8 @@ pub(crate) struct Provider {
 pub(crate) enum ProviderKind {
     /// An ext_authz server for CUSTOM policies: `envoyExtAuthzGrpc` or `envoyExtAuthzHttp`.
     Authorizer(Box<wire::Authorizer>),
+    /// A Culvert extension: `rateLimit`.
+    RateLimit(Box<wire::RateLimitServer>),
     /// Any other kind.
     Other {
         /// The key of the kind, such as `opentelemetry`.
@@ -118,6 +124,9 @@ fn parse_kind(
         "envoyExtAuthzHttp" => ext_authz::http(name, settings, ignored)
             .map(|authorizer| ProviderKind::Authorizer(Box::new(authorizer)))
             .map_err(with_prefix),
+        "rateLimit" => rate_limit::parse(name, settings)
+            .map(|server| ProviderKind::RateLimit(Box::new(server)))
+            .map_err(with_prefix),
         _ => {
             let service = settings.get("service");
             let backend = service.map(|service| parse_backend(Some(service), settings.get("port")));
@@ -150,6 +159,40 @@ fn parse_backend(service: Option<&Value>, port: Option<&Value>) -> Result<Backen
         hostname: hostname.to_ascii_lowercase(),
         port: port.ok_or("port: is missing or invalid")?,
     })
+}
+
+fn take_timeout(raw: &mut Map<String, Value>) -> Result<Option<Duration>, String> {
+    let Some(text) = take_string(raw, "timeout")? else {
+        return Ok(None);
+    };
+    let duration = route::istio_duration(&text).map_err(|reason| format!("timeout: {reason}"))?;
+    if duration.is_zero() {
+        return Err("timeout: is zero".to_owned());
+    }
+    Ok(Some(duration))
+}
+
+fn take_bool(raw: &mut Map<String, Value>, field: &str) -> Result<bool, String> {
+    match raw.remove(field) {
+        None => Ok(false),
+        Some(Value::Bool(value)) => Ok(value),
+        Some(_) => Err(format!("{field}: is neither true nor false")),
+    }
+}
+
+fn take_string(raw: &mut Map<String, Value>, field: &str) -> Result<Option<String>, String> {
+    match raw.remove(field) {
+        None => Ok(None),
+        Some(Value::String(text)) => Ok(Some(text)),
+        Some(_) => Err(format!("{field}: is not a string")),
+    }
+}
+
+fn reject_unknown(raw: &Map<String, Value>) -> Result<(), String> {
+    match raw.keys().next() {
+        Some(field) => Err(format!("{field}: is not known")),
+        None => Ok(()),
+    }
 }
 
 #[cfg(test)]

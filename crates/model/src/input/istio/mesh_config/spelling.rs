@@ -87,6 +87,10 @@ const PROVIDER: FieldType = Message(&[
     ("envoy_file_access_log", Nullable(&TELEMETRY_BACKEND)),
     ("prometheus", Nullable(&STRINGS)),
     ("zipkin", Nullable(&TELEMETRY_BACKEND)),
+    (
+        "rate_limit",
+        Message(&[("port", Number), ("fail_open", Bool)]),
+    ),
     ("datadog", TELEMETRY_BACKEND),
     ("envoy_http_als", TELEMETRY_BACKEND),
     ("envoy_otel_als", TELEMETRY_BACKEND),

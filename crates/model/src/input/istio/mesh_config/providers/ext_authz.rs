@@ -9,7 +9,7 @@ use serde_json::{Map, Value};
 use wire::authorizer::Protocol;
 use wire::pattern::Kind;
 
-use super::parse_backend;
+use super::{parse_backend, reject_unknown, take_bool, take_string, take_timeout};
 use crate::input::route;
 use crate::input::route::values::check_regex;
 use crate::object::Problem;
@@ -63,15 +63,7 @@ pub(super) fn http(
 fn common(name: &str, raw: &mut Map<String, Value>) -> Result<wire::Authorizer, String> {
     let service = raw.remove("service");
     let target = parse_backend(service.as_ref(), raw.remove("port").as_ref())?;
-    let timeout = take_string(raw, "timeout")?;
-    let timeout = timeout.map(|text| {
-        let duration =
-            route::istio_duration(&text).map_err(|reason| format!("timeout: {reason}"))?;
-        if duration.is_zero() {
-            return Err("timeout: is zero".to_owned());
-        }
-        Ok(route::values::proto_duration(duration))
-    });
+    let timeout = take_timeout(raw)?;
     // Has no effect: the route is selected only after authorization.
     take_bool(raw, "clearRouteCache")?;
     Ok(wire::Authorizer {
@@ -81,7 +73,7 @@ fn common(name: &str, raw: &mut Map<String, Value>) -> Result<wire::Authorizer, 
         namespace: target.namespace,
         hostname: target.hostname,
         port: target.port.into(),
-        timeout: timeout.transpose()?,
+        timeout: timeout.map(route::values::proto_duration),
         fail_open: take_bool(raw, "failOpen")?,
         status_on_error: status(raw)?,
         body: body(raw)?,
@@ -187,27 +179,4 @@ fn patterns(raw: &mut Map<String, Value>, field: &str) -> Result<Vec<wire::Patte
         }
     };
     texts.into_iter().enumerate().map(pattern).collect()
-}
-
-fn take_bool(raw: &mut Map<String, Value>, field: &str) -> Result<bool, String> {
-    match raw.remove(field) {
-        None => Ok(false),
-        Some(Value::Bool(value)) => Ok(value),
-        Some(_) => Err(format!("{field}: is neither true nor false")),
-    }
-}
-
-fn take_string(raw: &mut Map<String, Value>, field: &str) -> Result<Option<String>, String> {
-    match raw.remove(field) {
-        None => Ok(None),
-        Some(Value::String(text)) => Ok(Some(text)),
-        Some(_) => Err(format!("{field}: is not a string")),
-    }
-}
-
-fn reject_unknown(raw: &Map<String, Value>) -> Result<(), String> {
-    match raw.keys().next() {
-        Some(field) => Err(format!("{field}: is not known")),
-        None => Ok(()),
-    }
 }
