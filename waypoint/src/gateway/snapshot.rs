@@ -18,7 +18,7 @@ use super::tls::Termination;
 pub(super) struct Snapshot {
     /// `None` until the Gateway resource arrives.
     pub(super) listeners: Option<Arc<Listeners>>,
-    by_name: HashMap<Arc<str>, ActiveListener>,
+    by_id: HashMap<Arc<str>, ActiveListener>,
     pub(super) backend_certificate: Option<Arc<Secret>>,
     /// For the queued datagrams of each namespace that has a UDP listener.
     pub(super) udp_queues: HashMap<Box<str>, QueueBudget>,
@@ -53,7 +53,7 @@ impl Snapshot {
                 if listener.kind == Kind::Http {
                     active.removal = http_removal.clone();
                 }
-                next.by_name.insert(Arc::clone(&listener.name), active);
+                next.by_id.insert(Arc::clone(&listener.id), active);
             }
         }
         if !listeners.backend_certificate.is_empty() {
@@ -87,7 +87,7 @@ impl Snapshot {
             true => port.select(sni)?,
             false => port.listeners().next()?,
         };
-        self.by_name.get(&listener.name)
+        self.by_id.get(&listener.id)
     }
 
     fn http_removal(&self, target_port: u16) -> Shutdown {
@@ -107,7 +107,15 @@ impl Snapshot {
         let certificates: Vec<_> = names
             .filter_map(|name| self.secret(secrets, name, &owner))
             .collect();
-        let kept = previous.by_name.get(&listener.name);
+
+        // A control plane of release 0.2 sends no ids, and a proxy may change between that and a newer one.
+        let by_name = || {
+            previous
+                .by_id
+                .values()
+                .find(|kept| kept.listener.name == listener.name)
+        };
+        let kept = previous.by_id.get(&listener.id).or_else(by_name);
         let kept = kept.filter(|kept| admission(&kept.listener) == admission(listener));
         let unchanged = kept
             .filter(|kept| kept.listener.tls == listener.tls && kept.certificates == certificates);

@@ -198,6 +198,7 @@ mod tests {
         });
         let route = GatewayRoute {
             attachments: vec![wire::gateway_route::Attachment {
+                listener_id: String::new(),
                 listener: "http".into(),
                 hostnames: (0..hosts).map(|host| format!("h{host}")).collect(),
             }],

@@ -45,6 +45,8 @@ pub struct ListenerPort {
 #[derive(Debug, PartialEq)]
 pub struct Listener {
     pub name: Arc<str>,
+    /// What routes and open connections belong to. The name of an Istio server has its position, and this does not.
+    pub id: Arc<str>,
     /// The port that clients connect to.
     pub port: u16,
     /// The port that the proxy binds.
@@ -217,6 +219,10 @@ impl ListenerPort {
     }
 }
 
+pub(super) fn id_or_name<'a>(id: &'a str, name: &'a str) -> &'a str {
+    if id.is_empty() { name } else { id }
+}
+
 impl Listener {
     /// The namespace of its ListenerSet or Istio Gateway. Empty for a listener of the Gateway itself.
     pub fn namespace(&self) -> &str {
@@ -237,6 +243,7 @@ impl Listener {
         };
         Ok(Self {
             name: wire.name.as_str().into(),
+            id: id_or_name(&wire.id, &wire.name).into(),
             port: port("port", wire.port)?,
             target_port: match wire.target_port {
                 0 => port("port", wire.port)?,

@@ -17,6 +17,7 @@ use rand::Rng;
 
 use super::headers::FORWARDED_PROTO;
 use super::hostname;
+use super::listeners::id_or_name;
 use super::listeners::{Listener, ListenerPort, Listeners};
 use crate::pattern::{PatternError, limit_searches};
 use crate::route::merged::{MatchedRoute, MergedTable, PlainHttp, Seniority, SingleRoute};
@@ -34,6 +35,7 @@ pub struct Route {
 #[derive(Debug)]
 pub struct Attachment {
     pub listener: Box<str>,
+    listener_id: Box<str>,
     /// Empty for any host of the listener.
     pub hostnames: Box<[Box<str>]>,
 }
@@ -181,6 +183,7 @@ impl Route {
             let hostnames = attachment.hostnames.iter().filter(|_| has_hostnames);
             Attachment {
                 listener: attachment.listener.as_str().into(),
+                listener_id: id_or_name(&attachment.listener_id, &attachment.listener).into(),
                 hostnames: hostnames.map(|name| name.as_str().into()).collect(),
             }
         });
@@ -231,12 +234,12 @@ impl Route {
         hosts.saturating_mul(VIRTUAL_HOST_BYTES + match_bytes)
     }
 
-    /// The listener name and hostname key of each virtual host that it belongs to.
+    /// The listener id and hostname key of each virtual host that it belongs to.
     fn hosts(&self) -> impl Iterator<Item = (&str, Box<str>)> {
         self.attachments.iter().flat_map(|attachment| {
             let any = attachment.hostnames.is_empty().then_some("");
             let names = attachment.hostnames.iter().map(|name| &**name).chain(any);
-            names.map(|name| (&*attachment.listener, hostname::key(name)))
+            names.map(|name| (&*attachment.listener_id, hostname::key(name)))
         })
     }
 }
@@ -389,7 +392,7 @@ impl Routes {
         let own = hostname::key(&listener.hostname);
         let mut narrower = hostname::matching_keys(host).take_while(|key| **key != *own);
         narrower
-            .find_map(|key| self.by_listener.get(&*listener.name)?.get(key))
+            .find_map(|key| self.by_listener.get(&*listener.id)?.get(key))
             .is_some_and(|routes| routes.http.serves_plain_http())
     }
 
@@ -471,18 +474,15 @@ impl Routes {
         let is_shared = listener.dialect == Dialect::Istio && !listener.own_routes_only;
         let shared = is_shared.then(|| port.matching(name));
         let shared = shared.into_iter().flatten().map(|other| &**other);
-        let shared = shared
-            .filter(move |other| other.name != listener.name && other.has_handshake_of(listener));
+        let shared =
+            shared.filter(move |other| other.id != listener.id && other.has_handshake_of(listener));
 
         // Their routes must not be served without their address lists.
         let shared =
             shared.filter(move |other| listener.policies.has_addresses_of(&other.policies));
         let listeners = std::iter::once(listener).chain(shared);
         listeners.filter_map(move |listener| {
-            Some((
-                listener,
-                &**self.by_listener.get(&*listener.name)?.get(key)?,
-            ))
+            Some((listener, &**self.by_listener.get(&*listener.id)?.get(key)?))
         })
     }
 }
@@ -492,7 +492,7 @@ impl Routes {
     pub fn leads_to(&self, listener: &Listener, backend: &crate::route::Destination) -> bool {
         let host = self
             .by_listener
-            .get(&*listener.name)
+            .get(&*listener.id)
             .and_then(|hosts| hosts.get(""));
         host.and_then(|host| host.opaque.first())
             .is_some_and(|route| route.table.has_backend(backend))
@@ -514,7 +514,7 @@ impl Handshake<'_> {
         }
         let port = listeners.port(self.listener.target_port);
         let wanted = port.and_then(|port| port.select(Some(host)));
-        wanted.is_some_and(|wanted| wanted.name != self.listener.name)
+        wanted.is_some_and(|wanted| wanted.id != self.listener.id)
     }
 
     /// Whether one of Istio's servers has accepted it that is for `host` too, and admits the same clients as `wanted`. Istio
@@ -538,7 +538,7 @@ impl Handshake<'_> {
         if wanted.kind == Kind::Http {
             return true;
         }
-        if wanted.name == accepted.name {
+        if wanted.id == accepted.id {
             // Replacing a certificate or a CA fails no request, but a client that was never validated must reconnect.
             let mode = wanted.validation_mode();
             return mode.is_none() || mode == accepted.validation_mode();

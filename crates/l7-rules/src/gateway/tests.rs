@@ -42,6 +42,7 @@ fn compile(listeners: impl IntoIterator<Item = wire::Listener>) -> Listeners {
 fn attached(listener: &str, hostnames: &str, route: gateway_route::Route) -> wire::GatewayRoute {
     wire::GatewayRoute {
         attachments: vec![gateway_route::Attachment {
+            listener_id: String::new(),
             listener: listener.into(),
             hostnames: hostnames.split_whitespace().map(Into::into).collect(),
         }],

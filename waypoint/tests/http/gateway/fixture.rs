@@ -169,6 +169,7 @@ impl TestGateway {
         route: Route,
     ) {
         let attachments = listeners.iter().map(|&listener| Attachment {
+            listener_id: String::new(),
             listener: listener.into(),
             hostnames: hostnames.iter().map(ToString::to_string).collect(),
         });

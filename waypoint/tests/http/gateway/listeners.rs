@@ -14,8 +14,9 @@ use super::fixture::{
     HttpClient, OTHER_PORT, PORT, TestGateway, gateway, handshake, https, listener,
     read_until_closed, request, tcp_route, until,
 };
+use super::manifests::{ISTIO_GATEWAY, configure};
 use super::pki::Ca;
-use crate::harness::with_timeout;
+use crate::harness::{tcp_echo, with_timeout};
 use crate::tls::named_echo;
 
 #[tokio::test]
@@ -226,4 +227,36 @@ async fn a_drain_closes_the_ports_and_waits_for_open_connections() {
     let last = client.send(request("x", "/", &[])).await.unwrap();
     assert_eq!((last.status, last.header("connection")), (200, "close"));
     with_timeout(&mut gw.serving).await.unwrap();
+}
+
+#[tokio::test]
+async fn a_connection_survives_a_server_that_is_inserted_before_its_own() {
+    let manifests = |servers: &str| {
+        let route = "{apiVersion: networking.istio.io/v1, kind: VirtualService, metadata: {name: db, namespace: shop},
+            spec: {hosts: ['*'], gateways: [edge], tcp: [{route: [{destination: {host: app}}]}]}}";
+        let own = "{port: {number: 18080, protocol: TCP}, hosts: ['*']}";
+        let gateway =
+            ISTIO_GATEWAY.replace(&own.replace("TCP", "HTTP"), &format!("{servers}{own}"));
+        format!("{gateway}---\n{route}")
+    };
+    let mut gw = TestGateway::new().await;
+    gw.env.add_service("app", &[tcp_echo().await]);
+    configure(&mut gw, &[&manifests("")]).await;
+    let mut open = gw.connect(PORT).await;
+    let mut echo = async || {
+        open.write_all(b"x").await.unwrap();
+        with_timeout(open.read_u8()).await.unwrap()
+    };
+    assert_eq!(echo().await, b'x');
+
+    // The connection of the inserted server ends when that is removed. By then, any other would have ended too.
+    let inserted = "{port: {number: 18082, protocol: TCP}, hosts: ['*']}, ";
+    configure(&mut gw, &[&manifests(inserted)]).await;
+    let mut other = gw.connect(18082).await;
+    other.write_all(b"y").await.unwrap();
+    with_timeout(other.read_u8()).await.unwrap();
+    configure(&mut gw, &[&manifests("")]).await;
+    read_until_closed(other).await;
+
+    assert_eq!(echo().await, b'x');
 }

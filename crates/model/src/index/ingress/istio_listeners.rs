@@ -359,6 +359,7 @@ impl<'a> Planner<'a> {
         for host in hosts {
             let listener = wire::Listener {
                 name: format!("{name}/{}/{host}", server.index),
+                id: format!("{name}:{target_port}/{host}"),
                 hostname: host.to_owned(),
                 ..listener.clone()
             };

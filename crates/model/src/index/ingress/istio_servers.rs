@@ -237,6 +237,7 @@ impl<'a> ServerGroup<'a> {
         others
             .map(|listener| Attachment {
                 listener: listener.name.clone(),
+                listener_id: listener.id.clone(),
                 hostnames: Vec::new(),
             })
             .collect()
@@ -256,8 +257,9 @@ impl<'a> ServerGroup<'a> {
                     continue;
                 }
                 let is_any = shared.right == "*" || self.kind == Kind::Tcp;
+                let listener = part.listeners[shared.left];
                 let hosts = by_listener
-                    .entry((&part.listeners[shared.left].name, is_any))
+                    .entry((&listener.name, &listener.id, is_any))
                     .or_default();
                 hosts.extend((!is_any).then_some(shared.right));
             }
@@ -265,8 +267,9 @@ impl<'a> ServerGroup<'a> {
 
         let attachments = by_listener
             .into_iter()
-            .map(|((listener, _), hosts)| Attachment {
-                listener: listener.clone(),
+            .map(|((name, id, _), hosts)| Attachment {
+                listener: name.clone(),
+                listener_id: id.clone(),
                 hostnames: hosts.into_iter().map(str::to_owned).collect(),
             });
         attachments.collect()

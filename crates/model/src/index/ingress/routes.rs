@@ -409,6 +409,7 @@ fn add_route_resources(
             listeners
                 .into_iter()
                 .map(|(listener, hostnames)| wire::gateway_route::Attachment {
+                    listener_id: String::new(),
                     listener,
                     hostnames,
                 });

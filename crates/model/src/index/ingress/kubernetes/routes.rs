@@ -344,6 +344,7 @@ impl<'a> AtGateway<'a> {
         }
         let attachment = |listener: &wire::Listener| Attachment {
             listener: listener.name.clone(),
+            listener_id: listener.id.clone(),
             hostnames: Vec::from_iter((part.host != ANY_HOST).then(|| part.host.to_owned())),
         };
         let mut message = wire::GatewayRoute {
