@@ -134,6 +134,8 @@ codes! {
         "Put the more specific rule first, or remove it";
     Conflict: Warning, "IST0109 IST0123 IST0159 IST0160 IST0177", "Two objects or settings decide the same thing",
         "Merge them, or remove one";
+    TakenOver: Warning, "", "An object gets a host, an address or an extension provider's calls that another namespace has declared. Both objects have this finding",
+        "Remove the host or address from one of the two objects, or write the provider's service as NAMESPACE/HOST. If it is intended, suppress this on both";
     WrongProtocol: Warning, "", "A port has the number of another protocol than the one that it gets",
         "Name a port that is not HTTP tcp-…; for TLS origination, set the targetPort to the TLS port or remove the TLS setting";
     WrongCertificate: Warning, "IST0161", "A listener's certificate has expired, or names no host that it serves",

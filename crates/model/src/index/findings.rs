@@ -10,6 +10,7 @@ mod membership;
 mod objects;
 mod ports;
 mod rules;
+pub(crate) mod takeovers;
 
 use std::collections::BTreeMap;
 
@@ -95,6 +96,7 @@ pub(super) fn check_across_areas(state: &State, findings: &mut Findings) {
     conflicts::check(state, findings);
     membership::check(state, findings);
     ports::check(state, findings);
+    takeovers::check(state, findings);
 }
 
 /// Adds the negative conditions, unless they repeat a finding.

@@ -28,6 +28,7 @@ mod references;
 mod reports;
 pub(crate) mod rollout;
 pub(crate) mod routes;
+mod takeovers;
 pub(crate) mod workload;
 
 use super::state::area;

@@ -13,6 +13,7 @@ mod linkerd;
 mod listeners;
 mod routes;
 mod shared_gateway;
+mod takeovers;
 mod tenant;
 mod tls_origination;
 

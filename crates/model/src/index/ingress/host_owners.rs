@@ -54,6 +54,13 @@ impl HostOwners {
         }
     }
 
+    /// Each port with each of its hosts that has an owner.
+    pub(super) fn claimed(&self) -> impl Iterator<Item = (u16, &str)> {
+        self.0
+            .iter()
+            .flat_map(|(port, hosts)| hosts.keys().map(|host| (*port, host.as_str())))
+    }
+
     pub(super) fn is_claimed(&self, port: u16, host: &str) -> bool {
         self.owner(port, host).is_some()
     }

@@ -66,6 +66,16 @@ pub(crate) struct PlacedServer {
     /// Whether its routes must be served only by listeners with those policies.
     pub(super) is_restricted: bool,
     pub(crate) errors: Vec<String>,
+    pub(super) lost_hosts: Vec<LostHost>,
+}
+
+/// A host of a server that an object of another namespace has.
+#[derive(Debug, PartialEq)]
+pub(super) struct LostHost {
+    /// The port that the proxy binds.
+    pub(super) port: u16,
+    pub(super) host: String,
+    pub(super) to: NamespacedName,
 }
 
 impl Listeners {
@@ -343,6 +353,7 @@ impl<'a> Planner<'a> {
             index: server.index,
             listeners: Vec::new(),
             controlled: Vec::new(),
+            lost_hosts: Vec::new(),
             is_restricted: needs_own_listener(self.state, name, server),
             errors: port_error
                 .into_iter()
@@ -357,6 +368,11 @@ impl<'a> Planner<'a> {
             placed.errors.push(format!("gRPC-Web is not translated, because an earlier server has another protocol on port {target_port}"));
         }
         for host in hosts {
+            let lost_to = |to: &NamespacedName| LostHost {
+                port: target_port,
+                host: host.to_owned(),
+                to: to.clone(),
+            };
             let listener = wire::Listener {
                 name: format!("{name}/{}/{host}", server.index),
                 id: format!("{name}:{target_port}/{host}"),
@@ -371,6 +387,7 @@ impl<'a> Planner<'a> {
                 placed.errors.push(format!(
                     "{owner} has {host}, and does not admit this namespace"
                 ));
+                placed.lost_hosts.push(lost_to(owner));
                 continue;
             }
             match self.place_host(source, host, listener) {
@@ -383,7 +400,12 @@ impl<'a> Planner<'a> {
                     self.plan.messages[position].name
                 )),
                 Ok(position) => placed.listeners.push(position),
-                Err(error) => placed.errors.push(error),
+                Err(error) => {
+                    placed.errors.push(error);
+                    let first = self.by_host.get(&(target_port, host));
+                    let foreign = first.filter(|(_, first)| first.namespace != name.namespace);
+                    placed.lost_hosts.extend(foreign.map(|(_, first)| lost_to(first)));
+                }
             }
         }
         placed.errors.dedup();

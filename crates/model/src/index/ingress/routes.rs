@@ -82,6 +82,16 @@ impl GatewayRoutes {
         self.by_listener.get(&(gateway.clone(), listener)).len()
     }
 
+    /// The accepted routes at a listener.
+    pub(super) fn at_listener(
+        &self,
+        gateway: &NamespacedName,
+        listener: &str,
+    ) -> impl Iterator<Item = &RouteId> + use<'_> {
+        self.by_listener
+            .get(&(gateway.clone(), listener.to_owned()))
+    }
+
     /// Whether any gateway accepts a route.
     pub(crate) fn is_served(&self, route: &RouteId) -> bool {
         self.gateways.contains_key(route)

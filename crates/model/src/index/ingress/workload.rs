@@ -13,6 +13,7 @@ use super::host_owners::is_trusted;
 use super::istio_listeners::{Listeners, Planner};
 use super::kubernetes::listeners::{HostClaims, IngressPlanner, serves_ingresses};
 use super::listeners::ResolvedGateway;
+use super::takeovers;
 use crate::finding::Code;
 use crate::index::budget::Charges;
 use crate::index::consent::permit_istio_gateway;
@@ -211,6 +212,8 @@ impl Component for GatewayWorkloads {
             }
             check_deny_rules(state, gateway, findings);
             check_servers(state, gateway, workload, findings);
+            takeovers::check_listener_sets(state, gateway, findings);
+            takeovers::check_istio_gateways(state, gateway, workload, findings);
         }
     }
 }

@@ -117,7 +117,11 @@ pub(crate) fn address_claimants(state: &State, ip: IpAddr) -> impl Iterator<Item
 }
 
 /// The first claim on `ip` that applies to all clients, if it ranks before `own`.
-fn stronger_claim<'s>(state: &'s State, own: Claimant<'_>, ip: IpAddr) -> Option<Claimant<'s>> {
+pub(crate) fn stronger_claim<'s>(
+    state: &'s State,
+    own: Claimant<'_>,
+    ip: IpAddr,
+) -> Option<Claimant<'s>> {
     let mut earlier = address_claimants(state, ip).take_while(|other| *other != own);
     earlier.find(|other| other.is_universal(state))
 }

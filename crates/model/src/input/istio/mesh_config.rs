@@ -143,16 +143,8 @@ impl MeshConfig {
 
     /// Whether proxies call this host as an extension provider.
     pub(crate) fn is_provider(&self, host: &str) -> bool {
-        self.providers
-            .iter()
-            .flat_map(|provider| &provider.kind)
-            .any(|kind| match kind {
-                ProviderKind::Authorizer(authorizer) => authorizer.hostname == host,
-                ProviderKind::RateLimit(server) => server.hostname == host,
-                ProviderKind::Other { backend, .. } => backend
-                    .as_ref()
-                    .is_some_and(|backend| backend.hostname == host),
-            })
+        let mut services = self.providers.iter().filter_map(Provider::service);
+        services.any(|(_, hostname)| hostname == host)
     }
 
     /// Why a CUSTOM policy cannot use the provider `name`, or `None` if it can.

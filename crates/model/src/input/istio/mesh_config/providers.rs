@@ -25,6 +25,19 @@ pub(crate) struct Provider {
     pub kind: Result<ProviderKind, String>,
 }
 
+impl Provider {
+    /// The namespace and host that proxies call. The namespace is empty unless it is written.
+    pub(crate) fn service(&self) -> Option<(&str, &str)> {
+        match self.kind.as_ref().ok()? {
+            ProviderKind::Authorizer(server) => Some((&server.namespace, &server.hostname)),
+            ProviderKind::RateLimit(server) => Some((&server.namespace, &server.hostname)),
+            ProviderKind::Other { backend, .. } => backend
+                .as_ref()
+                .map(|backend| (&*backend.namespace, &*backend.hostname)),
+        }
+    }
+}
+
 /// The kind and configuration of a provider.
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) enum ProviderKind {
