@@ -8,4 +8,5 @@ mod incremental;
 mod index;
 mod isolation;
 mod limits;
+mod platforms;
 mod translate;

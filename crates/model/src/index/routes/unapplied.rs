@@ -6,7 +6,7 @@
 
 use crate::index::state::State;
 use crate::index::workloads::binding::parent_service;
-use crate::index::workloads::hosts::service_of_host;
+use crate::index::workloads::hosts::{abbreviated_service, service_of_host};
 use crate::input::route::ParentKey;
 use crate::input::waypoint::binding::Binding;
 use crate::object::NamespacedName;
@@ -55,6 +55,7 @@ pub(crate) fn check_host(
     if host.starts_with('*') || entries.claimants(host).nth(MAX_CLAIMANTS).is_some() {
         return None;
     }
+
     let service = service_of_host(state, host).map(ParentKey::Service);
     let entries = entries
         .claimants(host)
@@ -73,6 +74,12 @@ pub(crate) fn check_host(
     }
 
     let (reason, message) = match (exists, has_waypoint) {
+        (false, _) if names_service(state, host) => (
+            "AncestorNotBound",
+            format!(
+                "{host} is an ExternalName Service or a short name, so no waypoint applies this"
+            ),
+        ),
         (false, _) => (
             "TargetNotFound",
             format!("no Service or ServiceEntry has the host {host}"),
@@ -89,6 +96,14 @@ pub(crate) fn check_host(
         ),
     };
     Some(UnappliedHost { reason, message })
+}
+
+/// Whether clients reach a Service under this name, although no proxy knows it. Knative writes such hosts for sidecars.
+fn names_service(state: &State, host: &str) -> bool {
+    abbreviated_service(state, host).is_some_and(|name| {
+        let hostname = state.mesh().hostname(&name.namespace, &name.name);
+        state.workloads.services.is_alias(&hostname) || service_of_host(state, &hostname).is_some()
+    })
 }
 
 /// Extends a condition with the hosts that no waypoint applies its object to. `hosts` is the number of all its hosts.

@@ -354,14 +354,15 @@ pub(crate) fn derive_virtual_service(
     }
 
     // The hosts that no service has are then the public names, for its gateways.
-    if bound_rules(route).is_some() && unapplied.len() < route.hosts.len() {
-        unapplied.retain(|host| !host.is_unknown());
+    let mut hosts = route.hosts.len();
+    if bound_rules(route).is_some() {
+        hosts -= unapplied.extract_if(.., |host| host.is_unknown()).count();
     }
     derived.conditions.push(amend_condition(
         validity.clone(),
         "spec.hosts",
         &unapplied,
-        route.hosts.len(),
+        hosts,
     ));
 
     derive_gateway_routes(state, id, &validity, derived);

@@ -38,12 +38,17 @@ pub(crate) fn host_visibility(state: &State, namespace: &str, host: &str) -> Vis
     }
 }
 
-/// The ExternalName Service with this hostname, or with this short form of it, unless the namespace may redefine it for others.
-pub(crate) fn foreign_alias(state: &State, namespace: &str, host: &str) -> Option<NamespacedName> {
-    let name = state.mesh().parse_hostname(host).or_else(|| {
+/// The name of the Service that a hostname, `name.namespace` or `name.namespace.svc` stands for. It need not exist.
+pub(crate) fn abbreviated_service(state: &State, host: &str) -> Option<NamespacedName> {
+    state.mesh().parse_hostname(host).or_else(|| {
         let (name, namespace) = host.strip_suffix(".svc").unwrap_or(host).split_once('.')?;
         (!namespace.contains('.')).then(|| NamespacedName::new(namespace, name))
-    })?;
+    })
+}
+
+/// The ExternalName Service with this hostname, or with this short form of it, unless the namespace may redefine it for others.
+pub(crate) fn foreign_alias(state: &State, namespace: &str, host: &str) -> Option<NamespacedName> {
+    let name = abbreviated_service(state, host)?;
     let is_foreign =
         *name.namespace != *namespace && !state.settings.consent().is_operator(namespace);
     let hostname = state.mesh().hostname(&name.namespace, &name.name);

@@ -59,7 +59,11 @@ impl Linter {
     ) {
         for (name, values) in lists {
             for (index, value) in values.iter().enumerate() {
-                if let Some(warning) = check(value) {
+                if let Some(warning) = check(value)
+                    && !values
+                        .iter()
+                        .any(|other| check(other).is_none() && covers(other, value))
+                {
                     self.add(
                         &format!("{path}.{name}[{index}]"),
                         &format!("{value:?} {warning}"),
@@ -153,6 +157,14 @@ impl Linter {
     }
 }
 
+/// Whether a prefix match makes a mistake in another value of its list harmless, as `/a/*` does for `/a/**`.
+fn covers(pattern: &str, value: &str) -> bool {
+    let prefix = pattern
+        .strip_suffix('*')
+        .filter(|prefix| !prefix.is_empty());
+    prefix.is_some_and(|prefix| value.starts_with(prefix) && value[prefix.len()..].contains('*'))
+}
+
 fn check_method(method: &str) -> Option<&'static str> {
     if method.contains([',', ' ']) {
         return Some("never matches: write each method as an entry of its own");
@@ -208,7 +220,7 @@ mod tests {
                 "from": [{"source": {"principals": ["a/ns/b/sa/c", "spiffe://a/ns/b/sa/c"], "serviceAccounts": ["c"]}}],
                 "to": [{"operation": {
                     "notMethods": ["GET", "*", "delete"],
-                    "paths": ["*", "/a*", "*.png", "/a/{*}/b", "admin", "/a/*/b", "*a*"],
+                    "paths": ["*", "/c*", "*.png", "/a/{*}/b", "admin", "/a/*/b", "*a*"],
                 }}],
                 "when": [{"key": "source.principal", "notValues": ["spiffe://*"]}],
             }]},

@@ -4,6 +4,7 @@
 
 use std::collections::BTreeMap;
 
+use kinds::ProblemKind;
 use kinds::destination_rule::LocalitySetting;
 use kinds::restriction::resembles;
 use kinds::virtual_service::Retries;
@@ -19,6 +20,29 @@ use crate::wellknown;
 
 /// Keys with their values.
 pub(super) type Keys = BTreeMap<String, Value>;
+
+/// They start, tune or observe Envoy. Without them, the same traffic is allowed and goes to the same place.
+const TUNING_KEYS: [&str; 19] = [
+    "connectTimeout",
+    "disableEnvoyListenerLog",
+    "dnsRefreshRate",
+    "enablePrometheusMerge",
+    "enableTracing",
+    "inboundClusterStatName",
+    "outboundClusterStatName",
+    "protocolDetectionTimeout",
+    "tcpKeepalive",
+    "defaultConfig.concurrency",
+    "defaultConfig.drainDuration",
+    "defaultConfig.extraStatTags",
+    "defaultConfig.holdApplicationUntilProxyStarts",
+    "defaultConfig.image",
+    "defaultConfig.interceptionMode",
+    "defaultConfig.meshId",
+    "defaultConfig.proxyStatsMatcher",
+    "defaultConfig.readinessProbe",
+    "defaultConfig.tracing",
+];
 
 /// Mesh-wide settings.
 #[derive(Debug, Clone, PartialEq, Default)]
@@ -184,8 +208,13 @@ pub(super) fn parse(top: Keys, proxy: Keys) -> Settings {
         .keys
         .iter()
         .filter(|(key, value)| !is_builtin_behaviour(key, value));
-    let unsupported =
-        unsupported.map(|(key, _)| Problem::new(field(key), "is not supported and has no effect"));
+    let unsupported = unsupported.map(|(key, _)| {
+        let problem = Problem::new(field(key), "is not supported and has no effect");
+        if TUNING_KEYS.contains(&key.as_str()) {
+            return problem.of_kind(ProblemKind::NoEffect);
+        }
+        problem
+    });
     settings.problems.extend(unsupported);
     settings
 }
@@ -280,6 +309,11 @@ fn is_builtin_behaviour(key: &str, value: &Value) -> bool {
         | "defaultVirtualServiceExportTo"
         | "defaultDestinationRuleExportTo" => json!(["*"]),
         "defaultConfig.proxyMetadata" => json!({"ISTIO_META_ENABLE_HBONE": "true"}),
+        // Tunnels use only TLS 1.3, which meets any minimum.
+        "meshMTLS" => {
+            let minimum = |version| *value == json!({ "minProtocolVersion": version });
+            return ["TLS_AUTO", "TLSV1_2", "TLSV1_3"].into_iter().any(minimum);
+        }
         "defaultConfig.image" => json!({"imageType": "distroless"}),
         "defaultConfig.discoveryAddress" => {
             let address = value.as_str().unwrap_or_default();

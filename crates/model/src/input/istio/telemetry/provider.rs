@@ -157,7 +157,10 @@ pub(crate) fn ignored_settings(key: &str, settings: &Map<String, Value>) -> Vec<
         _ => return Vec::new(),
     };
     let unknown = settings.keys().filter(|key| !known.contains(&key.as_str()));
-    let unknown = unknown.map(|key| Problem::new(key, "is not supported and has no effect"));
+    let unknown = unknown.map(|key| {
+        Problem::new(key, "is not supported and has no effect")
+            .of_kind(kinds::ProblemKind::NoEffect)
+    });
     let mut problems = Vec::from_iter(unknown);
 
     let (text, labels) = format(settings);
