@@ -11,6 +11,7 @@ mod linkerd;
 mod plugins;
 mod policies;
 mod settings;
+mod swap;
 #[cfg(test)]
 mod tests;
 
@@ -103,6 +104,7 @@ fn report(objects: usize, findings: &[Finding]) -> String {
         text += match group[0].effect {
             Effect::NotChecked => "\nNot checked\n",
             Effect::StopsWorking => "\nStops working\n",
+            Effect::BecomesPublic => "\nMay become public\n",
             Effect::DecidesDifferently => "\nDecides differently\n",
             Effect::Unsupported => "\nUnsupported or invalid settings\n",
         };

@@ -8,7 +8,7 @@ use std::collections::BTreeMap;
 use kinds::ProblemKind;
 use kinds::{Diagnostic, Document, Event, Kind, Object, ObjectKey, Severity};
 
-pub use self::simulate::set_default_namespace;
+pub use self::simulate::{pod_of, set_default_namespace};
 use crate::finding::{self, Code, Finding};
 use crate::index::{Index, Startup};
 use crate::input::guard::{self, ClosedTraffic};
@@ -275,6 +275,35 @@ impl<'d> Analysis<'d> {
             );
         }
         problems
+    }
+
+    /// The servers of Istio Gateways that do not get all their hosts, each as its object and field.
+    pub fn refused_servers(&self) -> Vec<(ObjectKey, String)> {
+        let mut refused = Vec::new();
+        for (object, manifest) in &self.documents {
+            let servers = manifest.value["spec"]["servers"].as_array();
+            let count = servers
+                .filter(|_| object.kind == Kind::IstioGateway)
+                .map_or(0, Vec::len);
+            let name = NamespacedName::new(manifest.namespace(), manifest.name());
+            let indices = (0..count).filter(|index| self.index.refuses_server(&name, *index));
+            refused.extend(indices.map(|index| (object.clone(), format!("spec.servers[{index}]"))));
+        }
+        refused
+    }
+
+    /// The CUSTOM policies that deny all their requests, because their provider cannot be used.
+    pub fn policies_without_authorizer(&self) -> Vec<Diagnostic> {
+        let policies = self.documents.iter().filter(|(object, manifest)| {
+            object.kind == Kind::AuthorizationPolicy && manifest.text("/spec/action") == "CUSTOM"
+        });
+        let unusable = policies.filter_map(|(object, manifest)| {
+            let name = manifest.text("/spec/provider/name");
+            let reason = self.index.authorizer_error(name, manifest.namespace())?;
+            let reason = format!("{name:?} cannot be used, so the requests that the policy matches are denied: {reason}");
+            Some(self.locate(object, "spec.provider.name", &reason))
+        });
+        unusable.collect()
     }
 
     /// The settings that restrict access at another proxy, or may, and that Culvert cannot run.

@@ -6,11 +6,13 @@ use std::collections::BTreeSet;
 use cluster::{Document, Documents, Kind};
 use kinds::ProblemKind;
 use model::analysis::Analysis;
+use model::finding::Code;
 use model::input::lints;
 use model::installation::Installation;
 use serde::Deserialize;
 use serde_json::{Map, Value};
 
+use super::swap::{Proxy, after_swap};
 use super::{envoy_filters, ingress, plugins, policies, settings};
 use crate::client::ztunnels::SIDE_BY_SIDE_REVISION as REVISION;
 use crate::commands::finding::object_name;
@@ -28,6 +30,7 @@ const ENVOY_GATEWAY: &str = "runs Istio's gateway proxy, which needs istiod; rep
 pub(super) enum Effect {
     NotChecked,
     StopsWorking,
+    BecomesPublic,
     DecidesDifferently,
     Unsupported,
 }
@@ -58,8 +61,11 @@ pub(super) fn collect(documents: &Documents, system_namespace: &str) -> Vec<Find
     }
     findings.extend(settings::differences(&documents.objects, system_namespace));
     findings.extend(plugins::differences(&documents.objects, system_namespace));
+
+    // The control plane's own model judges the mesh that will exist.
+    let swapped = after_swap(&documents.objects);
     let installation = Installation::new(system_namespace.to_owned(), &[REVISION.to_owned()]);
-    let analysis = Analysis::new(&documents.objects, installation.clone());
+    let analysis = Analysis::new(&swapped, installation.clone());
     for guard in analysis
         .guards()
         .into_iter()
@@ -74,15 +80,19 @@ pub(super) fn collect(documents: &Documents, system_namespace: &str) -> Vec<Find
                 message,
             ));
         }
+        let effect = match guard.code {
+            Code::AccessMayOpen => Effect::BecomesPublic,
+            _ => Effect::StopsWorking,
+        };
         findings.insert(Finding::new(
-            Effect::StopsWorking,
+            effect,
             guard.manifest,
             &guard.field,
             &guard.reason,
         ));
     }
     findings.extend(ingress::findings(
-        &documents.objects,
+        &swapped,
         &installation,
         analysis.ingress_selector(),
     ));
@@ -94,6 +104,10 @@ pub(super) fn collect(documents: &Documents, system_namespace: &str) -> Vec<Find
     for problem in analysis.caller_dependent_policies() {
         findings.insert(Finding::from_problem(Effect::DecidesDifferently, &problem));
     }
+    for problem in analysis.policies_without_authorizer() {
+        findings.insert(Finding::from_problem(Effect::StopsWorking, &problem));
+    }
+
     let location = |finding: &Finding| {
         (
             finding.file.clone(),
@@ -103,18 +117,36 @@ pub(super) fn collect(documents: &Documents, system_namespace: &str) -> Vec<Find
         )
     };
     let explained: BTreeSet<_> = findings.iter().map(location).collect();
-    // The inventory has no Secrets, so it cannot tell whether a plugin's pull Secret exists.
-    let unsupported = analysis.problems().into_iter().filter(|(problem, kind)| {
-        let is_of_ingress = problem
-            .object
-            .as_ref()
-            .is_some_and(|object| object.kind == Kind::Ingress);
-        !is_of_ingress && *kind != ProblemKind::MissingSecret
-    });
-    let unsupported =
-        unsupported.map(|(problem, _)| Finding::from_problem(Effect::Unsupported, &problem));
-    findings.extend(unsupported.filter(|finding| !explained.contains(&location(finding))));
+    let others = field_problems(&analysis).into_iter();
+    findings.extend(others.filter(|finding| !explained.contains(&location(finding))));
     findings.into_iter().collect()
+}
+
+/// What the control plane would report about fields.
+fn field_problems(analysis: &Analysis<'_>) -> Vec<Finding> {
+    let refused_servers = analysis.refused_servers();
+    let mut findings = Vec::new();
+    for (problem, kind) in analysis.problems() {
+        // The inventory has no Secrets, so it cannot tell whether one exists. Ingresses have their own check.
+        let object = problem.object.as_ref();
+        if kind == ProblemKind::MissingSecret
+            || object.is_some_and(|object| object.kind == Kind::Ingress)
+        {
+            continue;
+        }
+
+        let field = problem.field.as_deref().unwrap_or_default();
+        let mut servers = refused_servers.iter();
+        let is_refused =
+            servers.any(|(refused, server)| object == Some(refused) && field.starts_with(server));
+        let effect = if is_refused {
+            Effect::StopsWorking
+        } else {
+            Effect::Unsupported
+        };
+        findings.push(Finding::from_problem(effect, &problem));
+    }
+    findings
 }
 
 fn stops_working(document: &Document, system_namespace: &str) -> Option<Finding> {
@@ -236,29 +268,14 @@ fn workload_proxy(document: &Document) -> Option<Finding> {
     };
     let pod: Pod = parse_leniently(pod);
     let setting = |name: &str| pod.metadata.label(name).or(pod.metadata.annotation(name));
-    let proxy = pod
-        .all_containers()
-        .find(|container| container.name == "istio-proxy");
-    let role = proxy
-        .and_then(|proxy| proxy.args.get(1))
-        .map_or("", String::as_str);
-
-    let message = if role == "router" || setting("inject.istio.io/templates") == Some("gateway") {
-        let mut variables = proxy.into_iter().flat_map(|proxy| &proxy.env);
+    let message = match Proxy::of(&pod)? {
         // The control plane replaces the pods that it deploys for a Gateway API Gateway.
-        let is_ours = variables.any(|variable| variable.name == "PROXY_MODE");
-        if is_ours || setting("gateway.istio.io/managed").is_some() {
-            return None;
-        }
-        ENVOY_GATEWAY.to_owned()
-    } else if role == "sidecar"
-        || setting("sidecar.istio.io/status").is_some()
-        || setting("sidecar.istio.io/inject") == Some("true")
-    {
-        format!("has a sidecar; {AMBIENT}")
-    } else {
-        return None;
+        Proxy::IstioGateway if setting("gateway.istio.io/managed").is_some() => return None,
+        Proxy::CulvertGateway => return None,
+        Proxy::IstioGateway => ENVOY_GATEWAY.to_owned(),
+        Proxy::Sidecar => format!("has a sidecar; {AMBIENT}"),
     };
+
     let mut finding = Finding::new(Effect::StopsWorking, document, "", &message);
     let object: Object = parse_leniently(&document.value);
     if let Some(owner) = object.metadata.owner_references.first() {

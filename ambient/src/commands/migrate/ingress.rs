@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Finds the Ingresses and the cert-manager certificates that would not be served once Culvert's gateway replaces Istio's.
 //!
-//! The control plane's own translation decides. It is given a stand-in for that gateway, and for the Ingress that
-//! cert-manager would create for each HTTP-01 challenge.
+//! The control plane's own translation decides. It is given the Ingress that cert-manager would create for each HTTP-01
+//! challenge.
 
 use std::collections::BTreeMap;
 
@@ -15,6 +15,7 @@ use serde::de::IgnoredAny;
 use serde_json::json;
 
 use super::findings::{Effect, Finding};
+use super::swap::Proxy;
 use crate::json::parse_leniently;
 use crate::kubernetes::{Metadata, Object, Pod};
 
@@ -152,7 +153,11 @@ pub(super) fn findings(
     }
 
     let mut simulated = documents.to_vec();
-    simulated.push(gateway_pod(documents, &installation.namespace, selector));
+    simulated.extend(missing_gateway(
+        documents,
+        &installation.namespace,
+        selector,
+    ));
     simulated.extend(challenges.iter().map(|challenge| challenge.ingress.clone()));
     let analysis = Analysis::new(&simulated, installation.clone());
     let is_served =
@@ -265,23 +270,27 @@ fn enables_ingresses(document: &Document) -> bool {
     })
 }
 
-/// It has the labels of the gateway that it replaces, so the same Istio Gateways select it.
-fn gateway_pod(documents: &[Document], namespace: &str, selector: &str) -> Document {
-    let replaced = documents
+/// A stand-in for the gateway that serves Ingresses, unless the input has it.
+fn missing_gateway(documents: &[Document], namespace: &str, selector: &str) -> Option<Document> {
+    let mut pods = documents
         .iter()
-        .filter_map(pod_of)
-        .find(|pod| pod.metadata.label("istio") == Some(selector));
-    let mut labels = replaced.map(|pod| pod.metadata.labels).unwrap_or_default();
-    labels.retain(|key, _| !key.starts_with("gateway."));
-    labels.insert("istio".to_owned(), selector.into());
+        .filter(|document| document.kind() == "Pod")
+        .filter_map(pod_of);
+    if pods.any(|pod| {
+        pod.metadata.label("istio") == Some(selector)
+            && Proxy::of(&pod) == Some(Proxy::CulvertGateway)
+    }) {
+        return None;
+    }
 
+    let labels = json!({ "istio": selector });
     let container =
         json!({"name": "istio-proxy", "env": [{"name": "PROXY_MODE", "value": "gateway"}]});
-    Document::from(json!({
+    Some(Document::from(json!({
         "apiVersion": "v1", "kind": "Pod",
         "metadata": {"name": "culvert-migration-gateway", "namespace": namespace, "labels": labels},
         "spec": {"containers": [container]},
-    }))
+    })))
 }
 
 fn challenges(documents: &[Document]) -> Vec<Challenge<'_>> {

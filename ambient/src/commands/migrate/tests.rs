@@ -1,7 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Tests which objects produce which migration findings.
 
-use super::findings::Effect::{DecidesDifferently, NotChecked, StopsWorking, Unsupported};
+use super::findings::Effect::{
+    BecomesPublic, DecidesDifferently, NotChecked, StopsWorking, Unsupported,
+};
 use super::*;
 
 fn analyze(manifests: &str) -> Vec<Finding> {
@@ -563,8 +565,86 @@ fn what_may_be_a_guard_is_reported_as_opening_access() {
         assert!(
             findings
                 .iter()
-                .any(|finding| finding.message.contains("access may open")),
+                .any(|finding| finding.effect == BecomesPublic
+                    && finding.message.contains("access may open")),
             "{findings:?}"
         );
     }
+}
+
+/// Istio's gateway, as its chart deploys it, with objects that select its pods.
+const ISTIO_INGRESS: &str = "
+apiVersion: apps/v1
+kind: Deployment
+metadata: {name: edge, namespace: istio-system}
+spec:
+  template:
+    metadata: {labels: {istio: edge}, annotations: {inject.istio.io/templates: gateway}}
+    spec: {containers: [{name: istio-proxy, image: auto}]}
+---
+apiVersion: security.istio.io/v1
+kind: RequestAuthentication
+metadata: {name: tokens, namespace: istio-system}
+spec: {selector: {matchLabels: {istio: edge}}, jwtRules: [{issuer: a, jwksUri: 'https://a.example/keys'}]}
+---
+apiVersion: networking.istio.io/v1
+kind: Gateway
+metadata: {name: site, namespace: one, creationTimestamp: '2025-01-01T00:00:00Z'}
+spec: {selector: {istio: edge}, servers: [{port: {name: a, number: 80, protocol: HTTP}, hosts: [a.example]}]}
+---
+";
+
+/// The effect, object and field of each finding besides that for the gateway's Deployment.
+fn beside_istios_gateway(manifests: &str) -> Vec<(Effect, String)> {
+    let findings = analyze(&format!("{ISTIO_INGRESS}{manifests}")).into_iter();
+    let located = findings.map(|finding| {
+        let place = [finding.object, finding.field].into_iter().flatten();
+        (finding.effect, Vec::from_iter(place).join(" "))
+    });
+    located
+        .filter(|(_, place)| place != "Deployment istio-system/edge")
+        .collect()
+}
+
+#[test]
+fn the_objects_of_a_gateway_are_judged_as_after_its_replacement() {
+    assert_eq!(beside_istios_gateway(""), []);
+
+    let redirecting = "{apiVersion: networking.istio.io/v1, kind: Gateway,
+        metadata: {name: late, namespace: two, creationTimestamp: '2025-02-01T00:00:00Z'}, spec: {selector: {istio: edge},
+        servers: [{port: {name: a, number: 80, protocol: HTTP}, hosts: [a.example], tls: {httpsRedirect: true}}]}}";
+    assert_eq!(
+        beside_istios_gateway(redirecting),
+        [(
+            StopsWorking,
+            "Gateway.networking.istio.io two/late spec.servers[0]".to_owned()
+        )]
+    );
+}
+
+#[test]
+fn a_custom_policy_stops_working_if_its_provider_cannot_be_used() {
+    let manifests = |settings: &str| {
+        let provider = format!(
+            "{{name: login, envoyExtAuthzHttp: {{service: a.b.svc.cluster.local, port: 80, {settings}}}}}"
+        );
+        let config = object(
+            "v1",
+            "ConfigMap",
+            "",
+            &format!("data: {{mesh: 'extensionProviders: [{provider}]'}}"),
+        );
+        let custom = policy(
+            "selector: {matchLabels: {istio: edge}}, action: CUSTOM, provider: {name: login}, rules: [{}]",
+        );
+        config.replace("istio-a", "istio") + &custom
+    };
+    assert_eq!(beside_istios_gateway(&manifests("failOpen: false")), []);
+    assert_eq!(
+        beside_istios_gateway(&manifests("newField: 1")),
+        [(
+            StopsWorking,
+            "AuthorizationPolicy istio-system/istio-a spec.provider.name".to_owned()
+        )]
+    );
 }

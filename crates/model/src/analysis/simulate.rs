@@ -96,6 +96,11 @@ pub(super) fn deploy(manifest: &Document) -> Vec<SimulatedObject<'_>> {
         .collect()
 }
 
+/// A pod that runs once a workload or a Gateway is applied.
+pub fn pod_of(manifest: &Document) -> Option<Document> {
+    deploy(manifest).into_iter().nth(1).map(|pod| pod.object)
+}
+
 /// The parts of an ingress gateway's pod that policies and Istio's Gateways refer to.
 fn ingress_template(manifest: &Document) -> Option<Value> {
     let gateway: kinds::Gateway = serde_json::from_value(manifest.value.clone()).ok()?;

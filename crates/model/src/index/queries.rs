@@ -143,6 +143,29 @@ impl Index {
         self.checks.retain(findings, Severity::Warning)
     }
 
+    /// Whether a server of an Istio Gateway is left out, or lacks a host at a gateway that it selects.
+    pub(crate) fn refuses_server(&self, object: &NamespacedName, index: usize) -> bool {
+        let ingress = &self.state.ingress;
+        let parsed = ingress.istio_gateways.objects().get(object);
+        if parsed.is_some_and(|parsed| parsed.servers.iter().all(|server| server.index != index)) {
+            return true;
+        }
+        let gateways = ingress.workloads.configured_by(object);
+        let mut placed = gateways
+            .filter_map(|(_, workload)| workload.listeners.objects.get(object))
+            .flatten();
+        placed.any(|server| server.index == index && server.is_refused())
+    }
+
+    /// Why the proxies of a namespace cannot call an authorizer. `None` also if there is no mesh configuration to judge by.
+    pub(crate) fn authorizer_error(&self, name: &str, namespace: &str) -> Option<String> {
+        let config = self.state.mesh_config();
+        config.origin.as_ref()?;
+        let unreachable =
+            || super::routes::clusters::unreachable_authorizer(&self.state, name, namespace);
+        config.authorizer_error(name).or_else(unreachable)
+    }
+
     /// The current misconfigurations of this severity or a higher one, unless their objects suppress them.
     pub fn findings_from(&self, lowest: Severity) -> Findings {
         const CODES: [(&[Origin], Code); 6] = [

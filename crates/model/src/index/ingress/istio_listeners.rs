@@ -69,6 +69,12 @@ pub(crate) struct PlacedServer {
     pub(super) lost_hosts: Vec<LostHost>,
 }
 
+impl PlacedServer {
+    pub(crate) fn is_refused(&self) -> bool {
+        self.listeners.is_empty() || !self.lost_hosts.is_empty()
+    }
+}
+
 /// A host of a server that an object of another namespace has.
 #[derive(Debug, PartialEq)]
 pub(super) struct LostHost {
