@@ -213,7 +213,7 @@ kind: Service
 metadata:
   name: istiod
   namespace: istio-system
-  labels: {app: istiod, istio: pilot}
+  labels: {app: istiod, istio: pilot, istio.io/rev: default}
 spec:
   selector: {app: istiod}
   ipFamilyPolicy: PreferDualStack
@@ -259,7 +259,7 @@ kind: Deployment
 metadata:
   name: istiod
   namespace: istio-system
-  labels: {app: istiod, istio: pilot}
+  labels: {app: istiod, istio: pilot, istio.io/rev: default}
 spec:
   # All replicas serve; only the leader writes.
   replicas: 2
@@ -275,6 +275,7 @@ spec:
       labels:
         app: istiod
         istio: pilot
+        istio.io/rev: default
         istio.io/dataplane-mode: none
         sidecar.istio.io/inject: "false"
       annotations: {"prometheus.io/port":"15014","prometheus.io/scrape":"true"}
@@ -305,6 +306,7 @@ spec:
         - --admin=127.0.0.1:8080
         env:
         - {"name":"POD_NAME","valueFrom":{"fieldRef":{"fieldPath":"metadata.name"}}}
+        - {"name":"CLUSTER_ID","value":"Kubernetes"}
         - {"name":"WAYPOINT_IMAGE","value":"registry.invalid/culvert/waypoint:0.2.0"}
         - {"name":"RUST_LOG","value":"info"}
         - {"name":"RUST_BACKTRACE","value":"1"}

@@ -15,7 +15,8 @@ kind: DaemonSet
 metadata:
   name: ztunnel
   namespace: istio-system
-  labels: {app: ztunnel}
+  # Kiali recognizes ambient mode by the second label.
+  labels: {app: ztunnel, app.kubernetes.io/name: ztunnel}
 spec:
   selector:
     matchLabels: {app: ztunnel}

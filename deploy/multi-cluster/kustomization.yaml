@@ -16,7 +16,7 @@ patches:
           - name: discovery
             env:
             - {name: AMBIENT_ENABLE_MULTI_NETWORK, value: "true"}
-            - {name: CLUSTER_ID, valueFrom: {configMapKeyRef: {name: culvert-cluster, key: name}}}
+            - {name: CLUSTER_ID, value: null, valueFrom: {configMapKeyRef: {name: culvert-cluster, key: name}}}
             - {name: NETWORK, valueFrom: {configMapKeyRef: {name: culvert-cluster, key: network, optional: true}}}
 - patch: |-
     apiVersion: apps/v1

@@ -307,6 +307,7 @@ spec:
         - "--revision=culvert,default"
         env:
         - {"name":"POD_NAME","valueFrom":{"fieldRef":{"fieldPath":"metadata.name"}}}
+        - {"name":"CLUSTER_ID","value":"Kubernetes"}
         - {"name":"WAYPOINT_IMAGE","value":"registry.invalid/culvert/waypoint:0.2.0"}
         - {"name":"RUST_LOG","value":"info"}
         - {"name":"RUST_BACKTRACE","value":"1"}
@@ -633,7 +634,8 @@ kind: DaemonSet
 metadata:
   name: ztunnel-culvert
   namespace: istio-system
-  labels: {app: ztunnel-culvert}
+  # Kiali recognizes ambient mode by the second label.
+  labels: {app: ztunnel-culvert, app.kubernetes.io/name: ztunnel}
 spec:
   selector:
     matchLabels: {app: ztunnel-culvert}

@@ -225,6 +225,10 @@ fn every_value_changes_only_its_own_fields() -> Result<()> {
         &["clusterId=east"],
         &[
             (&argument, json!("--cluster-id=east")),
+            (
+                "Deployment istio-system/istiod /spec/template/spec/containers/discovery/env/CLUSTER_ID/value",
+                json!("east"),
+            ),
             (&ztunnel_env, json!("east")),
         ],
     )?;

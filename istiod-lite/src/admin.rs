@@ -24,10 +24,11 @@ use crate::indexer::{SharedState, remote};
 use crate::xds::connections::Connections;
 use crate::xds::{istioctl, pilot_metrics};
 
-/// The monitoring routes, which expose no cluster data.
+/// The monitoring routes, which expose no cluster data to the network.
 pub(crate) fn monitoring(state: &SharedState, readiness: Readiness, metrics: Metrics) -> Routes {
     let ready = readiness.clone();
     let (index, cache) = (Arc::clone(&state.index), Arc::clone(&state.xds_cache));
+    let connections = Arc::clone(&state.connections);
     Arc::clone(&state.unknown_inputs).register_metrics(&metrics);
     pilot_metrics::register(&metrics, Arc::clone(&cache));
     Routes::new()
@@ -37,6 +38,18 @@ pub(crate) fn monitoring(state: &SharedState, readiness: Readiness, metrics: Met
             text(StatusCode::OK, ops::version::full(build_info::version!()))
         })
         .get("/version", |_| text(StatusCode::OK, istioctl::VERSION))
+        // Kiali reads it from this port, through `kubectl port-forward`.
+        .get("/debug/syncz", move |request| {
+            if !request.is_local {
+                return text(
+                    StatusCode::FORBIDDEN,
+                    "this page is served only to localhost\n",
+                );
+            }
+            json(&Vec::from_iter(
+                connections.reports().values().map(istioctl::sync_status),
+            ))
+        })
         .get("/ready", move |_| match ready.report() {
             Ok(body) => text(StatusCode::OK, body),
             Err(body) => text(StatusCode::SERVICE_UNAVAILABLE, body),

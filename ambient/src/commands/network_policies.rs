@@ -132,13 +132,7 @@ fn check_all_enforce(responses: Vec<QueryResult<ztunnel::State>>) -> Result<(), 
         let fix = match state.enforces_network_policy {
             Some(true) => continue,
             // With XDS_ON_DEMAND, a ztunnel learns of it with its first pod.
-            Some(false)
-                if state.workload_state.is_empty()
-                    && state
-                        .config
-                        .get("xdsOnDemand")
-                        .is_some_and(|value| value == "true") =>
-            {
+            Some(false) if state.workload_state.is_empty() && state.is_on_demand() => {
                 continue;
             }
             Some(false) => {

@@ -12,6 +12,7 @@ mod guard;
 use std::collections::BTreeMap;
 use std::future::Future;
 use std::io;
+use std::net::SocketAddr;
 use std::pin::Pin;
 use std::sync::Arc;
 use std::time::Duration;
@@ -55,6 +56,8 @@ pub struct AdminRequest {
     pub headers: HeaderMap,
     /// The body, up to 64 KiB.
     pub body: Bytes,
+    /// Whether it comes from loopback, as through `kubectl port-forward`, and would be admitted at an admin port.
+    pub is_local: bool,
 }
 
 impl AdminRequest {
@@ -219,15 +222,15 @@ impl Routes {
         drain: DrainSignal,
     ) -> io::Result<()> {
         let routes = Arc::new(self);
-        let exposure = if listener.local_addr()?.ip().is_loopback() {
-            Exposure::Loopback
-        } else {
-            Exposure::Network
+        let exposure = Exposure::of(listener.local_addr()?);
+        let draining = drain.clone();
+        let on_accept = move |stream, peer: SocketAddr| {
+            let routes = Arc::clone(&routes);
+            let client = Exposure::of(peer);
+            let handler = move |request| Arc::clone(&routes).respond(request, exposure, client);
+            HttpServer { name, ..SERVER }.serve_connection(stream, draining.clone(), handler)
         };
-        let handler = move |request| Arc::clone(&routes).respond(request, exposure);
-        HttpServer { name, ..SERVER }
-            .serve(listener, drain, handler)
-            .await
+        crate::serve::serve(listener, name, SERVER.max_connections, drain, on_accept).await
     }
 
     /// Serves one connection that the caller has accepted on a port that is not on loopback.
@@ -236,7 +239,8 @@ impl Routes {
         socket: impl AsyncRead + AsyncWrite + Unpin,
         drain: DrainSignal,
     ) {
-        let handler = |request| Arc::clone(&self).respond(request, Exposure::Network);
+        let handler =
+            |request| Arc::clone(&self).respond(request, Exposure::Network, Exposure::Network);
         SERVER.serve_connection(socket, drain, handler).await;
     }
 
@@ -245,7 +249,8 @@ impl Routes {
     where
         T: AsyncRead + AsyncWrite + Unpin,
     {
-        let handler = |request| Arc::clone(&self).respond(request, Exposure::Loopback);
+        let handler =
+            |request| Arc::clone(&self).respond(request, Exposure::Loopback, Exposure::Loopback);
         SERVER.serve_connection(socket, drain, handler).await;
     }
 
@@ -256,10 +261,12 @@ impl Routes {
         Arc::new(self).serve_connection(socket, drain).await;
     }
 
+    /// `exposure` is that of the port, and `client` says where the connection comes from.
     async fn respond(
         self: Arc<Self>,
         request: Request<Incoming>,
         exposure: Exposure,
+        client: Exposure,
     ) -> AdminResponse {
         if let Err(error) = guard::check(request.headers(), exposure) {
             tracing::warn!(%error, "admin request refused");
@@ -291,6 +298,7 @@ impl Routes {
         };
         let headers = parts.headers.clone();
         let response = handler(AdminRequest {
+            is_local: client == Exposure::Loopback && guard::check(&headers, client).is_ok(),
             method: parts.method,
             path: parts.uri.path().to_owned(),
             query: parse_query(parts.uri.query().unwrap_or_default()),
@@ -358,6 +366,27 @@ mod tests {
         assert!(post.starts_with("HTTP/1.1 405 "), "{post}");
         let other = send_request(routes, &request("GET", "/nope", "")).await;
         assert!(other.starts_with("HTTP/1.1 404 "), "{other}");
+    }
+
+    #[tokio::test]
+    async fn a_request_is_local_only_if_it_comes_from_loopback() {
+        let routes = Routes::new().get("/", |request| {
+            text(StatusCode::OK, request.is_local.to_string())
+        });
+        let request = request("GET", "/", "");
+        assert!(
+            send_request(routes.clone(), &request)
+                .await
+                .ends_with("true")
+        );
+
+        let (_shutdown, drain) = shutdown::channel();
+        let (mut client, server) = tokio::io::duplex(1024);
+        tokio::spawn(Arc::new(routes).serve_from_network(server, drain));
+        client.write_all(request.as_bytes()).await.unwrap();
+        let mut response = String::new();
+        client.read_to_string(&mut response).await.unwrap();
+        assert!(response.ends_with("false"), "{response}");
     }
 
     #[tokio::test(start_paused = true)]

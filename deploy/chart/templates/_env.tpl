@@ -25,6 +25,8 @@ whose entries replace those of the same name. They come last, so that they can r
 {{- define "culvert.env.istiod" }}
 # This replica's holder identity in the Lease.
 - {name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}
+# Without it, Kiali takes the control plane for that of another cluster.
+- {name: CLUSTER_ID, value: {{ .settings.clusterId | default "Kubernetes" | quote }}}
 # The image deployed for Gateways of class istio-waypoint and istio.
 - {name: WAYPOINT_IMAGE, value: {{ include "culvert.image" (list $ "waypoint") | quote }}}
 {{- with .settings.pullSecrets }}

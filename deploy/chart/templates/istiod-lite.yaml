@@ -235,7 +235,7 @@ kind: Service
 metadata:
   name: istiod{{ $suffix }}
   namespace: istio-system
-  labels: {app: istiod, istio: {{ if $suffix }}istiod, istio.io/rev: culvert{{ else }}pilot{{ end }}}
+  labels: {app: istiod, istio: {{ if $suffix }}istiod, istio.io/rev: culvert{{ else }}pilot, istio.io/rev: default{{ end }}}
 spec:
   selector: {app: istiod{{ $revision }}}
   ipFamilyPolicy: PreferDualStack
@@ -311,7 +311,7 @@ kind: Deployment
 metadata:
   name: istiod{{ $suffix }}
   namespace: istio-system
-  labels: {app: istiod, istio: {{ if $suffix }}istiod, istio.io/rev: culvert{{ else }}pilot{{ end }}}
+  labels: {app: istiod, istio: {{ if $suffix }}istiod, istio.io/rev: culvert{{ else }}pilot, istio.io/rev: default{{ end }}}
 spec:
   {{- if not $autoscale }}
   # All replicas serve; only the leader writes.
@@ -335,6 +335,7 @@ spec:
         istio.io/rev: culvert
         {{- else }}
         istio: pilot
+        istio.io/rev: default
         {{- end }}
         istio.io/dataplane-mode: none
         sidecar.istio.io/inject: "false"

@@ -16,7 +16,8 @@ kind: DaemonSet
 metadata:
   name: ztunnel{{ $suffix }}
   namespace: istio-system
-  labels: {app: ztunnel{{ $suffix }}}
+  # Kiali recognizes ambient mode by the second label.
+  labels: {app: ztunnel{{ $suffix }}, app.kubernetes.io/name: ztunnel}
 spec:
   selector:
     matchLabels: {app: ztunnel{{ $suffix }}}

@@ -82,7 +82,9 @@ impl LabHandle {
         let one_cluster = self.state().read_record()?.layout == Layout::OneCluster;
         Node::ALL.into_iter().try_for_each(|node| {
             self.wait_for_config(node, "all ready pods are healthy", |dump| {
-                let whole_mesh = one_cluster && dump["config"]["xdsOnDemand"] != "true";
+                let whole_mesh = one_cluster
+                    && ![serde_json::json!(true), serde_json::json!("true")]
+                        .contains(&dump["config"]["xdsOnDemand"]);
                 for pod in self.state().pods()? {
                     let ready = !pod.containers.is_empty()
                         && pod.containers.iter().all(|container| container.ready);

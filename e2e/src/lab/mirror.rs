@@ -32,7 +32,7 @@ pub(crate) fn pod(cluster: Cluster, readiness: Readiness) -> Value {
         "apiVersion": "v1", "kind": "Pod",
         "metadata": {
             "namespace": namespace, "name": name,
-            "labels": {"app": "istiod", "istio": "pilot", "istio.io/dataplane-mode": "none", "sidecar.istio.io/inject": "false"},
+            "labels": {"app": "istiod", "istio": "pilot", "istio.io/dataplane-mode": "none", "istio.io/rev": "default", "sidecar.istio.io/inject": "false"},
             "annotations": {"prometheus.io/scrape": "true", "prometheus.io/port": "15014"},
         },
         "spec": {

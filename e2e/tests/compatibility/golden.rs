@@ -31,6 +31,12 @@ const CORRECTED_DEFAULTS: [[&str; 2]; 2] = [
     ],
 ];
 
+/// JSON keys whose released type differed from Istio's, each with the type that is pinned instead.
+const CORRECTED_TYPES: [[&str; 2]; 2] = [
+    ["inpodPortReuse:string", "inpodPortReuse:bool"],
+    ["xdsOnDemand:string", "xdsOnDemand:bool"],
+];
+
 /// Settings whose released default still applies to an existing installation, but is no longer a fixed value. The tests of
 /// the IPAM agent's format version 2, and those of the rendered chart, check their behaviour.
 const DERIVED_DEFAULTS: [[&str; 2]; 6] = [
@@ -74,7 +80,7 @@ impl Names {
         let mut names = Self::default();
         for release in releases {
             let mut text = read_if_present(&path(release, file));
-            for [released, corrected] in CORRECTED_DEFAULTS {
+            for [released, corrected] in CORRECTED_DEFAULTS.into_iter().chain(CORRECTED_TYPES) {
                 text = text.replace(released, corrected);
             }
             for [setting, default] in DERIVED_DEFAULTS {

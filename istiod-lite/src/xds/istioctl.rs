@@ -119,7 +119,7 @@ fn version(stream: &StreamReport) -> String {
 }
 
 /// One entry of istiod's `/debug/syncz`. Generations stand in for its nonces.
-fn sync_status(stream: &StreamReport) -> Value {
+pub(crate) fn sync_status(stream: &StreamReport) -> Value {
     let resources: BTreeMap<_, _> = subscriptions(stream)
         .map(|(kind, report)| {
             let mut status = json!({
@@ -132,13 +132,29 @@ fn sync_status(stream: &StreamReport) -> Value {
             (kind.url(), status)
         })
         .collect();
-    json!({
+    let mut status = json!({
         "cluster_id": stream.client.cluster_id.as_deref().unwrap_or_default(),
         "proxy": stream.client.proxy_id(),
         "proxy_type": stream.client.proxy_type(),
         "istio_version": version(stream),
         "resources": resources,
-    })
+    });
+
+    // Kiali reads only the fields for Envoy's four types. Each has the state of the whole stream.
+    let sent: u64 = subscriptions(stream)
+        .map(|(_, report)| report.sent_generation)
+        .sum();
+    let is_behind = !stream.state.in_flight.is_empty()
+        || subscriptions(stream).any(|(_, report)| report.rejected.is_some());
+    for kind in ["cluster", "listener", "route", "endpoint"] {
+        status[format!("{kind}_sent")] = sent.to_string().into();
+        status[format!("{kind}_acked")] = if is_behind {
+            "pending".into()
+        } else {
+            sent.to_string().into()
+        };
+    }
+    status
 }
 
 fn client_config(stream: &StreamReport) -> ClientConfig {

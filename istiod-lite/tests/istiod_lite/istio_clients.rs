@@ -114,6 +114,11 @@ async fn istioctl_sees_the_sync_status_that_its_namespace_may_see() {
         page[0]["resources"][proto::ADDRESS_TYPE_URL]["lastError"],
         "bad address"
     );
+    let forwarded = server.monitoring("/debug/syncz").await;
+    assert!(
+        forwarded.contains(r#""cluster_acked": "pending""#),
+        "{forwarded}"
+    );
 
     let tenant = request(&server, istioctl("shop"), SYNC_STATUS).await;
     assert_eq!(tenant.expect("a response").resources, []);

@@ -97,7 +97,7 @@ pub(super) fn config_dump(admin: &AdminState) -> AdminResponse {
     let state = State {
         version: version(admin),
         config: settings
-            .map(|(name, value)| (camel_case(name), value.as_str().into()))
+            .map(|(name, value)| (camel_case(name), setting(name, value)))
             .collect(),
         certificates,
         workload_state: admin.proxies.view(),
@@ -120,6 +120,14 @@ pub(super) fn config_dump(admin: &AdminState) -> AdminResponse {
         limits: admin.proxies.limits(),
         stored_config: admin.stored_config.as_ref().map(|stored| stored.view()),
     })
+}
+
+/// Settings are text, except those that Kiali decodes as Istio's booleans.
+fn setting(name: &str, value: &str) -> serde_json::Value {
+    match name {
+        "INPOD_PORT_REUSE" | "XDS_ON_DEMAND" => (value == "true").into(),
+        _ => value.into(),
+    }
 }
 
 fn version(admin: &AdminState) -> Version {

@@ -135,6 +135,7 @@ mod tests {
 
     fn parse(query: &[(&str, &str)]) -> Result<ProfileOptions, String> {
         ProfileOptions::from_request(&AdminRequest {
+            is_local: true,
             method: http::Method::GET,
             path: String::new(),
             query: query

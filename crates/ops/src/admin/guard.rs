@@ -15,6 +15,16 @@ pub(super) enum Exposure {
     Network,
 }
 
+impl Exposure {
+    pub(super) fn of(address: std::net::SocketAddr) -> Self {
+        if address.ip().to_canonical().is_loopback() {
+            Self::Loopback
+        } else {
+            Self::Network
+        }
+    }
+}
+
 /// Why a request is refused.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub(super) enum ForeignRequest {
