@@ -10,8 +10,8 @@ use proto::waypoint as wire;
 use serde_json::json;
 use tokio::io::{AsyncRead, AsyncWrite};
 
-use super::fixture::{HttpClient, TestGateway, https, request};
-use super::manifests::{ISTIO_GATEWAY, configure};
+use super::fixture::{HttpClient, PORT, TestGateway, https, request};
+use super::manifests::{ISTIO_GATEWAY, PLAIN_GATEWAY, configure, route};
 use super::pki::Ca;
 use crate::harness::application;
 
@@ -154,4 +154,24 @@ async fn headers_describe_the_client_behind_a_trusted_proxy() {
     }
     let certificate = values["%DOWNSTREAM_PEER_CERT%"].as_deref().unwrap();
     assert!(certificate.starts_with("-----BEGIN%20CERTIFICATE-----%0A"));
+}
+
+#[tokio::test]
+async fn an_http_route_fills_in_known_variables_and_leaves_other_text() {
+    let route = route(
+        "[{backendRefs: [{name: app, port: 80}], filters: [{type: RequestHeaderModifier, requestHeaderModifier: {set: [
+           {name: x-method, value: '%REQ(:method)%'}, {name: x-copy, value: '%REQ(x-missing)%'},
+           {name: x-text, value: 'caf%C3%A9 100%%'}]}}]}]",
+    );
+    let mut gateway = TestGateway::new().await;
+    gateway.env.add_service("app", &[application("app").await]);
+    configure(&mut gateway, &[PLAIN_GATEWAY, &route]).await;
+
+    let mut client = HttpClient::new(gateway.connect(PORT).await).await;
+    let response = client
+        .send(request("a.test", "/", &[("x-copy", "forged")]))
+        .await;
+    let echo = response.unwrap().echoed();
+    let seen = ["x-method", "x-copy", "x-text"].map(|name| echo["headers"][name].as_str());
+    assert_eq!(seen, [Some("GET"), None, Some("caf%C3%A9 100%%")]);
 }

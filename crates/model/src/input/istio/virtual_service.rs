@@ -7,7 +7,7 @@
 mod actions;
 mod cors;
 mod delegation;
-mod headers;
+pub(crate) mod headers;
 mod l4;
 pub(crate) mod lint;
 mod matching;

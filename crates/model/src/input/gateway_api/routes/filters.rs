@@ -4,13 +4,16 @@
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use attributes::format::{self, Piece, Use};
 use kinds::{FilterType, Kind, PathModifierType, check_subdomain};
 use proto::waypoint as wire;
 use proto::waypoint::{http_filter, path_rewrite};
 
 use super::{external_auth, matching};
+use crate::input::istio::virtual_service::headers::released_parts;
 use crate::input::kubernetes::service::port_number;
-use crate::input::route::{BackendRef, ErrorReason, Filter, RouteErrors, reference, values};
+use crate::input::route::{BackendRef, ErrorReason, Filter, Route, RouteErrors, reference, values};
+use crate::object::Problem;
 
 /// The maximum number of filters of a rule or backend.
 const MAX_FILTERS: usize = 16;
@@ -239,8 +242,8 @@ fn modifier(
         }
         parsed
     };
-    let set = list(&headers.set, "set", errors);
-    let add = list(&headers.add, "add", errors);
+    let mut set = list(&headers.set, "set", errors);
+    let mut add = list(&headers.add, "add", errors);
     errors.check_len(MAX_HEADERS, headers.remove.len(), &format!("{at}.remove"));
     let mut removed = BTreeSet::new();
     let mut remove = Vec::new();
@@ -258,12 +261,65 @@ fn modifier(
             remove.push(name.clone());
         }
     }
+
+    // A header that is set loses its old values, also if its variables have no value.
+    let mut templates = take_formats(&mut set);
+    remove.extend(templates.iter().map(|template| template.name.clone()));
+    templates.extend(take_formats(&mut add));
     wire::HeaderModifier {
         set,
         add,
         remove,
-        templates: Vec::new(),
+        templates,
     }
+}
+
+/// Istio fills in Envoy's variables here too. The Gateway API has only text, so a value without a known variable stays as it is.
+fn take_formats(headers: &mut Vec<wire::Header>) -> Vec<wire::HeaderTemplate> {
+    let formats = headers.extract_if(.., |header| {
+        let pieces = format::parse(&header.value, Use::Log, values::check_regex);
+        pieces
+            .iter()
+            .any(|piece| matches!(piece, Piece::Variable { .. }))
+    });
+    let template = |wire::Header { name, value }| wire::HeaderTemplate {
+        name,
+        parts: released_parts(&format::parse(&value, Use::Header, values::check_regex))
+            .unwrap_or_default(),
+        format: value,
+    };
+    formats.map(template).collect()
+}
+
+/// The variables in a route's headers that never have a value.
+pub(crate) fn unsupported_variables(route: &Route) -> Vec<Problem> {
+    let rules = route.http_rules();
+    let filters = rules.flat_map(|rule| {
+        rule.filters
+            .iter()
+            .chain(rule.backends.iter().flat_map(|backend| &backend.filters))
+    });
+    let mut problems = Vec::new();
+    for filter in filters {
+        if let Filter::Resolved(wire::HttpFilter {
+            kind: Some(kind), ..
+        }) = filter
+            && let http_filter::Kind::RequestHeaders(headers)
+            | http_filter::Kind::ResponseHeaders(headers) = kind
+        {
+            for wire::HeaderTemplate { name, format, .. } in &headers.templates {
+                let pieces = format::parse(format, Use::Header, values::check_regex);
+                problems.extend(format::unsupported(&pieces).map(|variable| {
+                    Problem::new(
+                        "spec.rules",
+                        format!("in the header {name}, {variable}, and is empty"),
+                    )
+                    .of_kind(kinds::ProblemKind::NoEffect)
+                }));
+            }
+        }
+    }
+    problems
 }
 
 fn redirect(

@@ -159,7 +159,7 @@ fn modifier(
 }
 
 /// A value as proxies of release 0.2 take it. `None` if they lack one of its variables.
-fn released_parts(pieces: &[Piece<'_>]) -> Option<Vec<Part>> {
+pub(crate) fn released_parts(pieces: &[Piece<'_>]) -> Option<Vec<Part>> {
     let kind = |piece: &Piece<'_>| match piece {
         Piece::Text(text) => Some(part::Kind::Text(text.clone())),
         Piece::Variable { text, .. } => match text.split_once('(') {
