@@ -24,7 +24,7 @@ const REPLACEMENTS: [(&[&str], &str); 9] = [
     ),
     (&["\"crl\""], "a GatewayPolicy's clientCertificates"),
     (
-        &["localratelimit"],
+        &["localratelimit", "http.ratelimit"],
         "a route's rate limit (docs/guides/rate-limiting.md)",
     ),
     (

@@ -18,7 +18,7 @@ use crate::object::{Problem, namespace_of};
 struct Filter {
     /// A segment of its name and of its type URLs.
     name: &'static str,
-    /// If not, it runs the user's code, which may do anything.
+    /// If not, it may restrict access, as the user's code may.
     is_guard: bool,
     equivalent: &'static str,
 }
@@ -46,12 +46,21 @@ const FILTERS: &[Filter] = &[
     filter("basic_auth", USE_EXT_AUTHZ),
     filter("api_key_auth", USE_EXT_AUTHZ),
     filter("rbac", USE_ADDRESS_LIST),
+    // It refuses only some requests, so the proxy stays open.
+    script("csrf"),
     script("lua"),
     script("wasm"),
     script("golang"),
     script("dynamic_modules"),
     script("ext_proc"),
 ];
+
+/// A route that answers with an error hides a path.
+const DIRECT_RESPONSE: Filter = Filter {
+    name: "direct_response",
+    is_guard: false,
+    equivalent: "an AuthorizationPolicy with the action DENY, or a VirtualService's directResponse",
+};
 
 /// Where a patch names a filter.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -228,6 +237,12 @@ fn search(
     match value {
         // It turns a filter off for a route.
         Value::Object(_) if position == Position::Settings && value["disabled"] == true => {}
+        Value::Object(_)
+            if matches!(key, "direct_response" | "directResponse")
+                && value["status"].as_u64().is_none_or(|status| status >= 400) =>
+        {
+            visit(&DIRECT_RESPONSE, position);
+        }
         Value::Object(fields) => fields
             .iter()
             .for_each(|(key, value)| search(key, value, position, visit)),

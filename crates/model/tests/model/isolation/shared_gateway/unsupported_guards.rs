@@ -88,6 +88,9 @@ fn an_envoy_filter_closes_its_gateway_only_if_it_adds_a_guard_there() {
         ("applyTo: EXTENSION_CONFIG, patch: {operation: ADD, value: {typedConfig: {typeUrl: TYPE.http.oauth2.v3.OAuth2}}}", UnsupportedGuard),
         ("applyTo: NETWORK_FILTER, patch: {operation: MERGE, value: {typed_config: {http_filters: [{name: envoy.filters.http.rbac}]}}}", UnsupportedGuard),
         ("applyTo: CLUSTER, patch: {operation: ADD, value: {name: ext_authz}}", NoEffect),
+        ("applyTo: HTTP_FILTER, patch: {operation: INSERT_FIRST, value: {name: envoy.filters.http.csrf}}", AccessMayOpen),
+        ("applyTo: HTTP_ROUTE, patch: {operation: INSERT_FIRST, value: {direct_response: {status: 403}}}", AccessMayOpen),
+        ("applyTo: HTTP_ROUTE, patch: {operation: INSERT_FIRST, value: {directResponse: {status: 200}}}", NoEffect),
         ("applyTo: HTTP_ROUTE, patch: {operation: MERGE, value: {typed_per_filter_config: {a: {'@type': TYPE.http.ext_authz.v3.ExtAuthzPerRoute, disabled: true}}}}", NoEffect),
     ].map(|(patch, code)| (patch.to_owned(), code)));
 
