@@ -267,6 +267,19 @@ impl<'d> Analysis<'d> {
         let invalid = |diagnostic| (diagnostic, ProblemKind::Invalid);
         problems.extend(self.parse_problems.iter().cloned().map(invalid));
         for object in self.documents.keys() {
+            // A policy with a selector shows only here what a gateway cannot evaluate.
+            if object.kind == Kind::AuthorizationPolicy {
+                let conditions = self.index.conditions(object);
+                let stricter = conditions.iter().filter(|condition| {
+                    condition.kind == crate::status::GATEWAY_ACCEPTED
+                        && condition.reason == "PartiallyInvalid"
+                });
+                problems.extend(
+                    stricter
+                        .map(|condition| invalid(self.locate(object, "spec", &condition.message))),
+                );
+            }
+
             let conditions = self.index.parents(object).iter();
             let conditions = conditions.flat_map(|parent| &parent.conditions);
             let unsupported = conditions.filter(|condition| is_unsupported(condition));

@@ -623,6 +623,20 @@ fn the_objects_of_a_gateway_are_judged_as_after_its_replacement() {
 }
 
 #[test]
+fn a_rule_that_the_gateway_cannot_evaluate_is_listed() {
+    let policy = "{apiVersion: security.istio.io/v1, kind: AuthorizationPolicy, metadata: {name: sql, namespace: istio-system},
+        spec: {selector: {matchLabels: {istio: edge}}, action: DENY,
+        rules: [{when: [{key: 'experimental.envoy.filters.network.mysql_proxy[db.table]', values: [update]}]}]}}";
+    let findings = analyze(&format!("{ISTIO_INGRESS}{policy}"));
+    assert!(
+        findings
+            .iter()
+            .any(|finding| finding.message.contains("the rule denies")),
+        "{findings:?}"
+    );
+}
+
+#[test]
 fn a_custom_policy_stops_working_if_its_provider_cannot_be_used() {
     let manifests = |settings: &str| {
         let provider = format!(
