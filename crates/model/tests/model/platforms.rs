@@ -95,3 +95,33 @@ fn similar_objects_that_do_not_work_still_get_one() {
         assert!(has_error(&manifest), "{manifest}");
     }
 }
+
+#[test]
+fn a_provider_setting_without_effect_is_only_a_warning() {
+    let provider = "extensionProviders: [{name: a, opentelemetry: {service: revision.shop.svc.cluster.local, port: 80, resource_detectors: {}}}]";
+    assert!(codes(&mesh_config(provider)).contains(&Code::NoEffect));
+    assert!(!has_error(&mesh_config(provider)));
+}
+
+#[test]
+fn a_rate_limit_server_that_does_not_exist_is_reported() {
+    for (service, port, is_reported) in [
+        ("revision", 80, false),
+        ("revision", 81, true),
+        ("revison", 80, true),
+    ] {
+        let provider = format!(
+            "extensionProviders: [{{name: shared, rateLimit: {{service: {service}.shop.svc.cluster.local, port: {port}, failOpen: true}}}}]"
+        );
+        let route = virtual_service("istio-system/edge", "a.example").replace(
+            "{name: a}",
+            "{name: a, annotations: {culvert.io/rate-limit: '5/1h; server=shared'}}",
+        );
+        let found = codes(&format!("{}\n---\n{route}", mesh_config(&provider)));
+        assert_eq!(
+            found.contains(&Code::UnresolvedReference),
+            is_reported,
+            "{service}:{port}: {found:?}"
+        );
+    }
+}

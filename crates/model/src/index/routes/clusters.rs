@@ -305,6 +305,30 @@ pub(crate) fn needs_tls(
         .any(|client| !allows_plaintext(state, DestinationPort { client, ..port }))
 }
 
+/// Why no proxy can call a rate limit server. With `failOpen`, only their logs would show that.
+pub(super) fn unreachable_rate_limit_server(state: &State, name: &str) -> Option<String> {
+    let server = state
+        .mesh_config()
+        .rate_limit_servers()
+        .find(|server| server.name == name)?;
+    let (host, port) = (&server.hostname, server.port);
+    if state.workloads.entries.claimants(host).next().is_some() {
+        return None;
+    }
+    let service = state
+        .mesh()
+        .parse_hostname(host)
+        .and_then(|name| state.workloads.services.get(&name));
+    let cause = match service {
+        None => format!("no Service or ServiceEntry has the host {host}"),
+        Some(service) if service.ports.iter().any(|own| u32::from(own.port) == port) => {
+            return None;
+        }
+        Some(_) => format!("{host} has no port {port}"),
+    };
+    Some(format!("cannot be called: {cause}"))
+}
+
 /// Why the proxies of a namespace cannot call an ext_authz provider whose service exists.
 pub(crate) fn unreachable_authorizer(state: &State, name: &str, client: &str) -> Option<String> {
     let authorizer = state

@@ -187,11 +187,19 @@ impl Derivation for RouteStatus {
         let mut derived = Derived::<RouteUse>::default();
         derived.stored.backends = backends_with_aliases(state, route);
 
+        derived
+            .problems
+            .extend(routes::filters::unsupported_variables(route));
+
         // Other routes must not be derived again when the mesh configuration changes.
-        if route.rate_limit_server().is_some() {
-            derived
-                .problems
-                .extend(route.rate_limit_server_problem(state.mesh_config()));
+        if let Some(name) = route.rate_limit_server() {
+            let error = state.mesh_config().rate_limit_server_error(name);
+            let error = error.map(|reason| format!("{reason}, so the route's requests get 500"));
+            let error =
+                error.or_else(|| super::clusters::unreachable_rate_limit_server(state, name));
+            derived.problems.extend(
+                error.map(|reason| crate::input::route::rate_limit::server_problem(name, &reason)),
+            );
         }
 
         match id.kind {

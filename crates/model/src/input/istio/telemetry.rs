@@ -177,7 +177,10 @@ impl Telemetry {
         let references = self.provider_refs.iter();
         let of_logs = references.filter(|reference| reference.signal == Signal::Logs);
         of_logs.filter_map(move |ProviderRef { field, name, .. }| {
-            Some(Problem::new(field, format!("{name:?} {}", reason(name)?)))
+            Some(
+                Problem::new(field, format!("{name:?} {}", reason(name)?))
+                    .of_kind(kinds::ProblemKind::NoEffect),
+            )
         })
     }
 }

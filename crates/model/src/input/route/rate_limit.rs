@@ -17,7 +17,6 @@ use proto::waypoint as wire;
 use proto::waypoint::rate_limit::By;
 
 use super::{Route, RouteError, RouteErrors, Rules, values};
-use crate::input::istio::mesh_config::MeshConfig;
 use crate::object::{Problem, annotation};
 use crate::status::summarize;
 use crate::wellknown;
@@ -56,18 +55,14 @@ fn field() -> String {
     format!("metadata.annotations[{}]", wellknown::RATE_LIMIT)
 }
 
+pub(crate) fn server_problem(name: &str, reason: &str) -> Problem {
+    Problem::new(field(), format!("the server {name:?} {reason}"))
+}
+
 impl Route {
     pub(crate) fn rate_limit_server(&self) -> Option<&str> {
         let name = &self.rate_limit.as_ref()?.server;
         (!name.is_empty()).then_some(name)
-    }
-
-    /// Why the server that its limit names cannot be used.
-    pub(crate) fn rate_limit_server_problem(&self, config: &MeshConfig) -> Option<Problem> {
-        let name = self.rate_limit_server()?;
-        let reason = config.rate_limit_server_error(name)?;
-        let reason = format!("the server {name:?} {reason}, so the route's requests get 500");
-        Some(Problem::new(field(), reason))
     }
 
     /// Makes all its HTTP rules return an error.

@@ -93,7 +93,7 @@ pub(super) fn parse(raw: Vec<Value>, problems: &mut Vec<Problem>) -> Vec<Provide
         let kind = parse_kind(&name, fields, &mut ignored);
         problems.extend(ignored.into_iter().map(|problem| {
             let path = format!("extensionProviders[{position}].{}", problem.field);
-            Problem::new(field(&path), problem.reason)
+            Problem::new(field(&path), problem.reason).of_kind(problem.kind)
         }));
         if let Err(reason) = &kind {
             tracing::warn!(
