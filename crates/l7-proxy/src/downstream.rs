@@ -176,9 +176,49 @@ impl l7_rules::route::ConnectionSource for DownstreamConnection {
     fn connection(&self) -> &attributes::Connection {
         self.attributes()
     }
+
+    fn skips(&self, route_namespace: &str, backend: &l7_rules::route::Destination) -> bool {
+        backend.policy.skipped_if_unavailable && !self.is_available(route_namespace, backend)
+    }
 }
 
 impl DownstreamConnection {
+    /// Whether a route's backend has an endpoint for this client that is not ejected.
+    #[cold]
+    fn is_available(&self, route_namespace: &str, backend: &l7_rules::route::Destination) -> bool {
+        let (proxy, xds) = (&self.proxy, self.proxy.state.read());
+        let Ok(service) = crate::tcp::backend_service(&xds, backend) else {
+            return false;
+        };
+        let destination = Destination::Routed {
+            service,
+            port: backend.port,
+            policy: Arc::clone(&backend.policy),
+            caller: None,
+            consumer: self.consumer(route_namespace, backend),
+        };
+        let input = crate::endpoints::PickInput {
+            destination: &destination,
+            policy: &backend.policy,
+            dest_state: &proxy.endpoints.destination_state(&destination),
+            // With a key, the pick does not advance the round robin.
+            key: Some(mesh::hash::Key::new(&[])),
+            pin: None,
+            tried: &[],
+            caller: self.peer.identity.as_ref(),
+            client: Some(self.peer.balancing_address()),
+            requested: self.peer.requested(None),
+            reach: self.peer.reach,
+        };
+        match proxy
+            .endpoints
+            .pick(&xds, &proxy.local, input, &mut rand::rng())
+        {
+            Ok(picked) => !proxy.endpoints.fails_to_connect(&picked),
+            Err(failure) => !matches!(failure, Failure::NoEndpoint { .. }),
+        }
+    }
+
     /// Starts tracking the connection, so that a policy change can close it.
     pub(crate) fn new(proxy: Arc<Proxy>, downstream: Downstream) -> Self {
         let Downstream {

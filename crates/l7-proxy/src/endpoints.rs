@@ -388,6 +388,12 @@ impl Endpoints {
         }
     }
 
+    pub(crate) fn fails_to_connect(&self, picked: &PickedEndpoint) -> bool {
+        self.health
+            .read()
+            .is_ejected(&picked.endpoint(), Instant::now())
+    }
+
     /// Whether the endpoint's domain is ejected, and not just because another of its endpoints failed once.
     pub(crate) fn is_cut_off(&self, picked: &PickedEndpoint) -> bool {
         let health = self.health.read();

@@ -34,6 +34,7 @@ pub(crate) mod response_body;
 mod routing;
 mod simulate;
 mod target;
+mod trailers;
 mod upgrade;
 mod uri;
 
@@ -587,7 +588,7 @@ impl<'c> RequestContext<'c> {
     /// Checks the endpoint's response against the requested upgrade, and edits its headers for the client.
     fn client_response(
         &mut self,
-        (mut response, upstream): (Response<Incoming>, UpstreamState),
+        (mut response, mut upstream): (Response<Incoming>, UpstreamState),
         forward: Option<&ForwardAction<'_>>,
         cookie: Option<HeaderValue>,
         (upgrade, client_upgrade): (Option<UpgradeRequest>, Option<OnUpgrade>),
@@ -642,7 +643,10 @@ impl<'c> RequestContext<'c> {
                 "the endpoint switched protocols and the client cannot",
             )),
             (None, _) => Ok(Forwarded::Response(
-                response.map(|()| crate::body::streamed(body)),
+                response.map(|()| match upstream.trailer_reader.take() {
+                    None => crate::body::streamed(body),
+                    Some(reader) => reader.into_body(body),
+                }),
                 upstream,
             )),
         }

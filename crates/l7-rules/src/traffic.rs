@@ -50,6 +50,8 @@ pub struct TrafficPolicy {
     pub proxy_protocol: Option<ProxyProtocol>,
     /// Whether endpoints outside the mesh are refused.
     pub requires_mesh_tls: bool,
+    /// Whether a weighted route picks another backend while this one has no usable endpoint.
+    pub skipped_if_unavailable: bool,
 }
 
 /// A version of the PROXY protocol.
@@ -134,6 +136,7 @@ impl TrafficPolicy {
                 .transpose()?,
             proxy_protocol,
             requires_mesh_tls: policy.requires_mesh_tls,
+            skipped_if_unavailable: policy.skipped_if_unavailable,
             tls: tls
                 .as_ref()
                 .map(|tls| TlsSettings::compile(tls).map(Arc::new))
@@ -283,6 +286,7 @@ mod tests {
     #[test]
     fn configured_fields_are_compiled() {
         let configured = wire::TrafficPolicy {
+            skipped_if_unavailable: false,
             proxy_protocol: None,
             requires_mesh_tls: false,
             load_balancer: Some(wire::LoadBalancer {

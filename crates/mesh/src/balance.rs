@@ -72,6 +72,8 @@ pub enum NoEndpoint {
     NoCapacity,
     #[error("its endpoints are in other clusters, where it has no usable waypoint")]
     NoRemoteWaypoint,
+    #[error("failure accrual has ejected all of its endpoints")]
+    AllEjected,
 }
 
 impl NoEndpoint {
@@ -84,6 +86,7 @@ impl NoEndpoint {
             | Self::Locality
             | Self::AllTried
             | Self::NoCapacity
+            | Self::AllEjected
             | Self::NoRemoteWaypoint => Code::NoUsableEndpoint,
         }
     }

@@ -250,8 +250,8 @@ fn check_server_name(name: &[u8], service: Option<&Service>) {
     let name = std::str::from_utf8(name).ok();
     for (_, table) in tables(service) {
         match table {
-            Table::Tls(table) => drop(deterministic(|rng| table.select(name, rng).cloned())),
-            Table::Tcp(table) => drop(deterministic(|rng| table.select(rng).cloned())),
+            Table::Tls(table) => drop(deterministic(|rng| table.select(name, None, rng).cloned())),
+            Table::Tcp(table) => drop(deterministic(|rng| table.select(None, rng).cloned())),
             Table::Http(_) => {}
         }
     }

@@ -681,6 +681,7 @@ fn waypoint_traffic_policies() {
     let policy = waypoint::TrafficPolicy {
         proxy_protocol: None,
         requires_mesh_tls: false,
+        skipped_if_unavailable: false,
         load_balancer: Some(waypoint::LoadBalancer {
             choice: Some(Choice::Hash(key(From::Cookie(cookie)))),
             warmup: Some(waypoint::Warmup {

@@ -353,10 +353,7 @@ async fn failure_accrual_ejects_an_endpoint_after_consecutive_failures() {
         Server::start("127.0.0.2", 200).await,
         Server::start("127.0.0.3", 500).await,
     );
-    let service = app("balancer.linkerd.io/failure-accrual: consecutive, \
-         balancer.linkerd.io/failure-accrual-consecutive-max-failures: '3', \
-         balancer.linkerd.io/failure-accrual-consecutive-min-penalty: 1h, \
-         balancer.linkerd.io/failure-accrual-consecutive-max-penalty: 1d");
+    let service = app(ACCRUAL);
     let round_robin = "
 apiVersion: networking.istio.io/v1
 kind: DestinationRule
@@ -368,6 +365,108 @@ spec: {host: app, trafficPolicy: {loadBalancer: {simple: ROUND_ROBIN}}}
         env.get(APP, "/").await;
     }
     assert_eq!((good.take_calls(), bad.take_calls()), (17, 3));
+}
+
+/// Ejects an endpoint for an hour after three failures.
+const ACCRUAL: &str = "balancer.linkerd.io/failure-accrual: consecutive, \
+    balancer.linkerd.io/failure-accrual-consecutive-max-failures: '3', \
+    balancer.linkerd.io/failure-accrual-consecutive-min-penalty: 1h, \
+    balancer.linkerd.io/failure-accrual-consecutive-max-penalty: 1d";
+
+async fn statuses(env: &TestEnv, count: usize) -> Vec<u16> {
+    let mut statuses = Vec::new();
+    for _ in 0..count {
+        statuses.push(env.get(APP, "/").await.status);
+    }
+    statuses
+}
+
+#[tokio::test]
+async fn failure_accrual_ejects_the_last_endpoint_too() {
+    let bad = Server::start("127.0.0.2", 500).await;
+    let (env, _) = mesh_of(&[&app(ACCRUAL), &bad.pod("app")]).await;
+    assert_eq!(statuses(&env, 5).await, [500, 500, 500, 503, 503]);
+    assert_eq!(bad.take_calls(), 3);
+}
+
+#[tokio::test]
+async fn a_split_skips_a_backend_that_is_unavailable_unless_the_route_is_istios() {
+    let (good, bad) = (
+        Server::start("127.0.0.2", 200).await,
+        Server::start("127.0.0.3", 500).await,
+    );
+    let backends = [
+        service("good", "10.96.0.3", ""),
+        good.pod("good"),
+        service("other", "10.96.0.4", ""),
+    ]
+    .join("---");
+    let route = "
+apiVersion: policy.linkerd.io/v1beta3
+kind: HTTPRoute
+metadata: {name: split, namespace: shop}
+spec:
+  parentRefs: [{group: core, kind: Service, name: app, port: 80}]
+  rules: [{backendRefs: [{name: good, port: 80, weight: 1}, {name: other, port: 80, weight: 1000}]}]
+";
+    let (env, _) = mesh_of(&[&app(""), &backends, route]).await;
+    assert_eq!(statuses(&env, 20).await, [200; 20]);
+
+    let (env, _) = mesh_of(&[&app(ACCRUAL), &backends, &bad.pod("other"), route]).await;
+    let succeeded = statuses(&env, 20)
+        .await
+        .into_iter()
+        .filter(|status| *status == 200);
+    assert_eq!((succeeded.count(), bad.take_calls()), (17, 3));
+
+    let virtual_service = "
+apiVersion: networking.istio.io/v1
+kind: VirtualService
+metadata: {name: split, namespace: shop}
+spec: {hosts: [app], http: [{route: [{destination: {host: good}, weight: 1}, {destination: {host: other}, weight: 99}]}]}
+";
+    let (env, _) = mesh_of(&[&app(""), &backends, virtual_service]).await;
+    assert!(statuses(&env, 20).await.contains(&503));
+}
+
+/// A gRPC server that sends headers, and then the statuses in turn as trailers.
+async fn grpc_server(statuses: &'static [&str]) -> Server {
+    let listener = TcpListener::bind("127.0.0.2:0").await.unwrap();
+    let (address, calls) = (
+        listener.local_addr().unwrap(),
+        Arc::new(AtomicUsize::new(0)),
+    );
+    let counter = Arc::clone(&calls);
+    tokio::spawn(async move {
+        let mut connection = h2::server::handshake(listener.accept().await.unwrap().0)
+            .await
+            .unwrap();
+        while let Some(Ok((_, mut respond))) = connection.accept().await {
+            let status = statuses[counter.fetch_add(1, Ordering::SeqCst) % statuses.len()];
+            let head = Response::builder().header("content-type", "application/grpc");
+            let mut body = respond
+                .send_response(head.body(()).unwrap(), false)
+                .unwrap();
+            let trailers = [("grpc-status".parse().unwrap(), status.parse().unwrap())];
+            body.send_trailers(http::HeaderMap::from_iter(trailers))
+                .unwrap();
+        }
+    });
+    Server { address, calls }
+}
+
+#[tokio::test]
+async fn a_grpc_status_in_trailers_counts_for_retries_and_failure_accrual() {
+    let grpc = |annotations| app(annotations).replace("port: 80,", "port: 80, appProtocol: grpc,");
+
+    let server = grpc_server(&["13", "0"]).await;
+    let (env, _) = mesh_of(&[&grpc("retry.linkerd.io/grpc: internal"), &server.pod("app")]).await;
+    assert_eq!(statuses(&env, 2).await, [200, 200]);
+    assert_eq!(server.take_calls(), 4);
+
+    let server = grpc_server(&["13", "13", "0", "13", "14", "2"]).await;
+    let (env, _) = mesh_of(&[&grpc(ACCRUAL), &server.pod("app")]).await;
+    assert_eq!(statuses(&env, 7).await, [200, 200, 200, 200, 200, 200, 503]);
 }
 
 #[tokio::test]

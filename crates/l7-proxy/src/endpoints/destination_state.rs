@@ -194,6 +194,7 @@ impl DestinationState {
             loads: &endpoints.loads,
             slow_start: policy.slow_start,
             min_health_percent: policy.outliers.min_health_percent,
+            fails_if_all_ejected: policy.outliers.probation,
             subset: subset.map(|subset| &**subset),
             locality: policy.locality.as_ref(),
         };

@@ -6,7 +6,7 @@ use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use futures_util::future::{Either, select};
 use http::{Request, Response};
@@ -14,6 +14,7 @@ use hyper::body::{Body as _, Incoming};
 use l7_rules::detect::HttpVersion;
 use l7_rules::route::Protocol;
 use l7_rules::route::session::SessionPin;
+use l7_rules::traffic::TrafficPolicy;
 use l7_rules::traffic::circuit_breaker::BreakerResource;
 use l7_rules::traffic::outlier::OutlierDetector;
 use l7_rules::traffic::retry::{
@@ -29,19 +30,22 @@ use super::outgoing::OutgoingHead;
 use super::payload::RetryBody;
 use super::reply::LocalReply;
 use super::target::UpstreamTarget;
+use super::trailers::{TrailerReader, awaits_status, outlier_outcome};
 use super::upgrade::UpgradeRequest;
 use crate::body::RequestBody;
 use crate::body::timer::{AttemptTimer, UploadProgress};
 use crate::connect;
 use crate::downstream::DownstreamPeer;
 use crate::endpoints::{
-    ClientTarget, EndpointGuard, PickInput, PickedEndpoint, ResolvedEndpoint, UpstreamTransport,
+    ClientTarget, DestinationState, EndpointGuard, PickInput, PickedEndpoint, ResolvedEndpoint,
+    UpstreamTransport,
 };
 use crate::failover;
 use crate::failure::{Failure, Flag};
 use crate::policy::inbound::{self, InboundCaller};
 use crate::policy::request_rules::{Credentials, EndpointRules};
 use crate::proxy::Proxy;
+use crate::telemetry::Recorder;
 use crate::telemetry::request_record::RequestRecord;
 use crate::upstream::pool::{Lease, SendError};
 
@@ -87,6 +91,7 @@ pub(super) struct UpstreamState {
     pub(super) endpoint: Endpoint,
     pub(super) version: HttpVersion,
     pub(super) deadline: Option<Box<AttemptTimer>>,
+    pub(super) trailer_reader: Option<Box<TrailerReader>>,
 }
 
 /// An attempt that produced no response.
@@ -186,7 +191,7 @@ impl Forwarder<'_> {
                     upload.as_ref(),
                 );
                 let sending = Box::pin(self.attempt(head, version, payload, &mut tried, record));
-                let result = match timer {
+                let mut result = match timer {
                     None => sending.await,
                     Some(timer) => tokio::select! {
                         biased;
@@ -197,9 +202,27 @@ impl Forwarder<'_> {
                         }),
                     },
                 };
-                let now = Instant::now();
+                let mut now = Instant::now();
                 if let Some(upload) = &upload {
                     self.deadlines.restart(upload.active_until(now));
+                }
+                let may_retry_trailers =
+                    self.retry.reads_trailers(retries) && payload.can_be_sent();
+                let mut trailer_reader: Option<Box<TrailerReader>> = None;
+                if let Ok((response, _)) = &mut result
+                    && (may_retry_trailers || policy.outliers.probation)
+                    && awaits_status(response)
+                {
+                    let reader = trailer_reader.insert(Box::default());
+                    if may_retry_trailers {
+                        let timer = AttemptTimer::start(
+                            self.deadlines.for_response_body(),
+                            start,
+                            upload.as_ref(),
+                        );
+                        Box::pin(reader.read_ahead(response.body_mut(), timer)).await;
+                        now = Instant::now();
+                    }
                 }
                 if let Err(AttemptError {
                     failure: Failure::RateLimited(limit),
@@ -216,12 +239,20 @@ impl Forwarder<'_> {
                     }) => *outcome,
                     Err(AttemptError { failure, .. }) => return Err(failure.clone().into()),
                 };
-                self.report_outcome(&tried, outcome, &result, start..now);
+                self.report_outcome(
+                    &tried,
+                    outcome,
+                    &result,
+                    trailer_reader.as_deref_mut(),
+                    start..now,
+                );
+                let trailers = trailer_reader.as_ref().and_then(|reader| reader.trailers());
                 let mut retry_permit = None;
                 let next = self.retry.decide(
                     AttemptResult {
                         outcome,
-                        headers: result.as_ref().ok().map(|(response, _)| response.headers()),
+                        headers: trailers
+                            .or(result.as_ref().ok().map(|(response, _)| response.headers())),
                         retries,
                         replayable: payload.can_be_sent(),
                         remaining: self.deadlines.remaining(now),
@@ -263,6 +294,7 @@ impl Forwarder<'_> {
                                 start,
                                 upload.as_ref(),
                             ),
+                            trailer_reader,
                         };
                         return Ok((response, upstream));
                     }
@@ -281,21 +313,42 @@ impl Forwarder<'_> {
         (may_retry && self.retry.attempts > 0).then_some(limit)
     }
 
-    /// Reports an attempt's outcome to load balancing and outlier detection, which may eject the endpoint.
+    /// Records an attempt's outcome, now or when its trailers arrive.
     fn report_outcome(
         &self,
         tried: &[Endpoint],
         outcome: AttemptOutcome,
         result: &Result<(Response<Incoming>, Lease), AttemptError>,
+        trailer_reader: Option<&mut TrailerReader>,
         Range { start, end: now }: Range<Instant>,
     ) {
         let Some(endpoint) = tried.last() else {
             return;
         };
         let (policy, dest_state) = (&self.target.policy, &self.target.dest_state);
-        let outcome = match result {
-            Ok((response, _)) => outlier_outcome(response),
-            Err(_) => outcome,
+        let outcome = match (result, trailer_reader.filter(|_| policy.outliers.probation)) {
+            (Err(_), _) => outcome,
+            (Ok((response, _)), None) => {
+                outlier_outcome(response.status().as_u16(), response.headers())
+            }
+            (Ok(_), Some(reader)) => match reader.trailers() {
+                Some(trailers) => outlier_outcome(200, trailers),
+                None => {
+                    let (recorder, endpoint) = (Arc::clone(&self.proxy.recorder), endpoint.clone());
+                    let (dest_state, policy) = (Arc::clone(dest_state), Arc::clone(policy));
+                    reader.on_end = Some(Box::new(move |outcome| {
+                        record_outcome(
+                            &recorder,
+                            (&dest_state, &policy),
+                            &endpoint,
+                            outcome,
+                            now - start,
+                            Instant::now(),
+                        );
+                    }));
+                    return;
+                }
+            },
         };
 
         // At a gateway, any visitor who finds a failing page could eject healthy endpoints.
@@ -307,12 +360,14 @@ impl Forwarder<'_> {
             policy.to_mut().outliers.consecutive_gateway = 0;
         }
 
-        let ejected_for = dest_state.record_outcome(&policy, endpoint, outcome, now - start, now);
-        if let Some(ejected_for) = ejected_for {
-            let Endpoint { workload, port } = endpoint;
-            tracing::warn!(endpoint = %workload, port, ?ejected_for, "endpoint ejected by outlier detection");
-            self.proxy.recorder.count_ejection();
-        }
+        record_outcome(
+            &self.proxy.recorder,
+            (dest_state, &policy),
+            endpoint,
+            outcome,
+            now - start,
+            now,
+        );
     }
 
     /// Makes one attempt.
@@ -603,17 +658,20 @@ fn last_endpoint(tried: &[Endpoint]) -> Endpoint {
         .expect("broken invariant: a response implies an attempt")
 }
 
-/// The outcome for outlier detection. gRPC errors have status 200, so a trailers-only `grpc-status` is mapped to HTTP.
-fn outlier_outcome(response: &Response<Incoming>) -> AttemptOutcome {
-    let status = response.headers().get("grpc-status");
-    AttemptOutcome::Status(match status.map(http::HeaderValue::as_bytes) {
-        // DEADLINE_EXCEEDED, UNAVAILABLE.
-        Some(b"4") => 504,
-        Some(b"14") => 503,
-        // UNKNOWN, INTERNAL, DATA_LOSS.
-        Some(b"2" | b"13" | b"15") => 500,
-        _ => response.status().as_u16(),
-    })
+/// Reports an outcome to load balancing and outlier detection, which may eject the endpoint.
+fn record_outcome(
+    recorder: &Recorder,
+    (dest_state, policy): (&DestinationState, &TrafficPolicy),
+    endpoint: &Endpoint,
+    outcome: AttemptOutcome,
+    latency: Duration,
+    now: Instant,
+) {
+    if let Some(ejected_for) = dest_state.record_outcome(policy, endpoint, outcome, latency, now) {
+        let Endpoint { workload, port } = endpoint;
+        tracing::warn!(endpoint = %workload, port, ?ejected_for, "endpoint ejected by outlier detection");
+        recorder.count_ejection();
+    }
 }
 
 /// Whether the endpoint is known not to have processed the request.

@@ -50,8 +50,11 @@ pub(super) fn route<'d>(
         .port()
         .and_then(|port| port.table(peer.namespace()))
     {
-        Some(Table::Tcp(table)) => (table.select(rng), Some(table.namespace())),
-        Some(Table::Tls(table)) => (table.select(server_name, rng), table.namespace(server_name)),
+        Some(Table::Tcp(table)) => (table.select(Some(downstream), rng), Some(table.namespace())),
+        Some(Table::Tls(table)) => (
+            table.select(server_name, Some(downstream), rng),
+            table.namespace(server_name),
+        ),
         Some(Table::Http(_)) | None => return Ok(own(original.clone())),
     };
     let to = selected.map_err(Failure::no_route)?;

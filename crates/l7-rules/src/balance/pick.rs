@@ -64,6 +64,8 @@ pub struct BalancerView<'a> {
     pub slow_start: SlowStart,
     /// Panic threshold: if a lower percentage of endpoints is healthy, all are used.
     pub min_health_percent: u32,
+    /// Otherwise all endpoints are used in that case.
+    pub fails_if_all_ejected: bool,
     /// The subset's workload uids; `None` means all endpoints.
     pub subset: Option<&'a BTreeSet<String>>,
     /// Locality settings; `None` uses the service's.
@@ -111,6 +113,10 @@ pub fn pick(
         if let Some(pinned) = eligible.iter().find(is_pinned) {
             return Ok(balance::upstream(*pinned, service));
         }
+    }
+    let is_outlier = |candidate| outliers.is_ejected(&balance::endpoint(candidate), context.now);
+    if view.fails_if_all_ejected && eligible.iter().all(is_outlier) {
+        return Err(NoEndpoint::AllEjected);
     }
     let (usable, context) = filter_ejected(eligible, view);
     let usable = balance::fail_over(store, usable, source, context);

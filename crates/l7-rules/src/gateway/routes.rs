@@ -460,7 +460,7 @@ impl Routes {
                 _ => routes.min_by_key(|route| &route.seniority),
             }
         });
-        route.ok_or(RouteError::NoRoute)?.table.select(rng)
+        route.ok_or(RouteError::NoRoute)?.table.select(None, rng)
     }
 
     /// The virtual hosts under one hostname key: that of `listener`, and those of the Istio servers that share its routes.

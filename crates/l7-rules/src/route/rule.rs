@@ -230,7 +230,14 @@ impl<'t> RouteMatch<'t> {
             };
             actions.backends.iter().find(is_pinned)
         });
-        let Some(backend) = pinned.or_else(|| actions.backends.pick(rng)) else {
+        let is_skipped = |backend: &Backend| match (&backend.0, request.downstream) {
+            (Ok((to, _)), Some(downstream)) => {
+                downstream.connection.skips(&rule.name.namespace, to)
+            }
+            _ => false,
+        };
+        let Some(backend) = pinned.or_else(|| actions.backends.pick_skipping(is_skipped, rng))
+        else {
             return reject(RouteError::NoBackend);
         };
         let (destination, filters) = match &backend.0 {

@@ -37,6 +37,25 @@ impl<T> WeightedSplit<T> {
         }
     }
 
+    /// Like [`Self::pick`], but leaves out the items that `is_skipped` accepts, unless it accepts all.
+    pub(crate) fn pick_skipping(
+        &self,
+        is_skipped: impl Fn(&T) -> bool,
+        rng: &mut impl Rng,
+    ) -> Option<&T> {
+        let first = self.pick(rng)?;
+        if !is_skipped(first) {
+            return Some(first);
+        }
+        let mut previous = 0;
+        let weighted = self.items.iter().map(|(sum, item)| {
+            let weight = sum - std::mem::replace(&mut previous, *sum);
+            (u32::try_from(weight).unwrap_or(u32::MAX), item)
+        });
+        let others = WeightedSplit::new(weighted.filter(|(_, item)| !is_skipped(item)));
+        Some(others.pick(rng).map_or(first, |item| *item))
+    }
+
     /// All items with a non-zero weight.
     pub(crate) fn iter(&self) -> impl Iterator<Item = &T> {
         self.items.iter().map(|(_, item)| item)
@@ -100,6 +119,20 @@ mod tests {
                 assert!(*weight > 0 || share == 0.0, "{weights:?}");
             }
         }
+    }
+
+    #[test]
+    fn the_share_of_a_skipped_item_goes_to_the_others_by_their_weights() {
+        let split = WeightedSplit::new([(60, 'a'), (30, 'b'), (10, 'c')]);
+        let mut rng = StdRng::seed_from_u64(1);
+        let picks = Vec::from_iter(
+            (0..SAMPLES).map(|_| split.pick_skipping(|item| *item == 'a', &mut rng).copied()),
+        );
+        let count = |item| picks.iter().filter(|picked| **picked == Some(item)).count();
+        assert_eq!(count('a'), 0);
+        assert!((14_700..15_300).contains(&count('b')), "{}", count('b'));
+
+        assert!(split.pick_skipping(|_| true, &mut rng).is_some());
     }
 
     #[test]

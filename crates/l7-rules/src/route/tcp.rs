@@ -13,6 +13,9 @@ use crate::route::split::WeightedSplit;
 pub type TcpTarget<'t> = Result<&'t Destination, RouteError<'t>>;
 
 /// A route's weighted backends. An invalid backend has the reason for rejecting its share of connections.
+/// Without one, no backend is skipped.
+type Client<'c> = Option<&'c dyn super::ConnectionSource>;
+
 type Backends = WeightedSplit<Result<Destination, Box<str>>>;
 
 /// TLSRoutes.
@@ -65,9 +68,14 @@ impl TlsTable {
 
     /// Selects the destination for a connection with this SNI. An exact hostname wins, then the longest wildcard; `*.`
     /// matches one or more labels, and `*` also a connection without SNI.
-    pub fn select(&self, server_name: Option<&str>, rng: &mut impl Rng) -> TcpTarget<'_> {
+    pub fn select(
+        &self,
+        server_name: Option<&str>,
+        client: Client<'_>,
+        rng: &mut impl Rng,
+    ) -> TcpTarget<'_> {
         let route = self.route(server_name).ok_or(RouteError::NoRoute)?;
-        pick_backend(&route.backends, rng)
+        pick_backend(route, client, rng)
     }
 
     /// The namespace of the route for this server name.
@@ -109,8 +117,8 @@ impl TcpTable {
     }
 
     /// Selects the destination for a connection.
-    pub fn select(&self, rng: &mut impl Rng) -> TcpTarget<'_> {
-        pick_backend(&self.0.backends, rng)
+    pub fn select(&self, client: Client<'_>, rng: &mut impl Rng) -> TcpTarget<'_> {
+        pick_backend(&self.0, client, rng)
     }
 
     pub(crate) fn has_backend(&self, backend: &Destination) -> bool {
@@ -145,8 +153,12 @@ fn compile(namespace: &str, backends: &[proto::waypoint::TcpBackend]) -> Route {
     }
 }
 
-fn pick_backend<'t>(backends: &'t Backends, rng: &mut impl Rng) -> TcpTarget<'t> {
-    match backends.pick(rng) {
+fn pick_backend<'t>(route: &'t Route, client: Client<'_>, rng: &mut impl Rng) -> TcpTarget<'t> {
+    let is_skipped = |backend: &Result<_, _>| match (backend, client) {
+        (Ok(to), Some(client)) => client.skips(&route.namespace, to),
+        _ => false,
+    };
+    match route.backends.pick_skipping(is_skipped, rng) {
         None => Err(RouteError::NoBackend),
         Some(Ok(destination)) => Ok(destination),
         Some(Err(cause)) => Err(RouteError::InvalidBackend(cause)),

@@ -24,6 +24,11 @@ pub struct DownstreamInfo<'r> {
 /// Describes a connection on demand, because few routes have variables.
 pub trait ConnectionSource: Sync {
     fn connection(&self) -> &Connection;
+
+    /// Whether a route of this namespace must pick another backend for this connection, if it has one.
+    fn skips(&self, _route_namespace: &str, _backend: &super::Destination) -> bool {
+        false
+    }
 }
 
 impl ConnectionSource for Connection {

@@ -9,7 +9,7 @@
 //! ```
 //!
 //! Connect failures are tracked separately, in `mesh`. So that the remaining endpoints can handle the load, the share
-//! of ejected endpoints is capped and one endpoint always stays.
+//! of ejected endpoints is capped and one endpoint always stays, except under Linkerd's failure accrual.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -36,7 +36,8 @@ pub struct OutlierPolicy {
     pub max_percent: u32,
     /// Panic threshold: if a lower percentage of endpoints is healthy, all are used. Zero: only if none is healthy.
     pub min_health_percent: u32,
-    /// After an ejection, one error ejects the endpoint again for twice as long, and one success resets its record.
+    /// Linkerd's failure accrual. After an ejection, one error ejects the endpoint again for twice as long, and one success
+    /// resets its record. All endpoints may be ejected, and a gRPC status in trailers counts.
     pub probation: bool,
 }
 
@@ -224,6 +225,9 @@ impl OutlierPolicy {
     }
 
     fn max_ejected(&self, endpoints: usize) -> usize {
+        if self.probation {
+            return usize::MAX;
+        }
         let share = endpoints.saturating_mul(self.max_percent as usize) / 100;
         share.max(1).min(endpoints.saturating_sub(1))
     }

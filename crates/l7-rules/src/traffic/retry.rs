@@ -46,6 +46,7 @@ struct RetryOn {
     resets: bool,
     codes: Box<[u16]>,
     grpc_codes: Box<[u32]>,
+    grpc_trailers: bool,
     rate_limited: bool,
     ratio: Option<RetryRatio>,
     header_timeout: Option<Duration>,
@@ -74,6 +75,7 @@ pub enum AttemptOutcome {
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub struct AttemptResult<'a> {
     pub outcome: AttemptOutcome,
+    /// The response's headers, or its trailers if they have been read.
     pub headers: Option<&'a HeaderMap>,
     /// The number of earlier retries.
     pub retries: u32,
@@ -130,6 +132,7 @@ impl RetryPolicy {
                 resets: !wire.except_resets,
                 codes: codes?,
                 grpc_codes: wire.grpc_codes.as_slice().into(),
+                grpc_trailers: wire.grpc_trailers,
                 rate_limited: wire.rate_limited,
                 ratio: wire.ratio.as_ref().map(RetryRatio::compile).transpose()?,
                 header_timeout: super::timeouts::parse_timeout(
@@ -194,6 +197,14 @@ impl RetryPolicy {
     pub fn header_timeout(&self, retries: u32) -> Option<Duration> {
         let timeout = self.explicit()?.header_timeout;
         timeout.filter(|_| retries < self.attempts)
+    }
+
+    /// Whether a gRPC status in the trailers of the attempt after this many retries can lead to another.
+    pub fn reads_trailers(&self, retries: u32) -> bool {
+        retries < self.attempts
+            && self
+                .explicit()
+                .is_some_and(|retry_on| retry_on.grpc_trailers)
     }
 
     fn explicit(&self) -> Option<&RetryOn> {

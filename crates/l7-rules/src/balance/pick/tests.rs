@@ -141,6 +141,7 @@ impl Fixture {
             loads: &self.loads,
             slow_start: self.slow_start,
             min_health_percent: self.min_health_percent,
+            fails_if_all_ejected: false,
             subset: self.subset.as_ref(),
             locality: self.locality.as_ref(),
         };

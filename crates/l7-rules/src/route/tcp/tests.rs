@@ -68,7 +68,11 @@ fn most_specific_sni_match_wins() {
         (Some(""), "no route matches"),
         (None, "no route matches"),
     ] {
-        assert_eq!(describe(table.select(name, &mut rng)), expected, "{name:?}");
+        assert_eq!(
+            describe(table.select(name, None, &mut rng)),
+            expected,
+            "{name:?}"
+        );
     }
 }
 
@@ -76,7 +80,7 @@ fn most_specific_sni_match_wins() {
 fn a_route_for_any_name_takes_a_connection_without_one() {
     let table = TlsTable::compile(&[tls("a", 1, &["a"], "a"), tls("any", 2, &["*"], "any")]);
     assert_eq!(
-        describe(table.select(None, &mut StdRng::seed_from_u64(1))),
+        describe(table.select(None, None, &mut StdRng::seed_from_u64(1))),
         "any"
     );
 }
@@ -87,8 +91,11 @@ fn older_route_wins_for_the_same_hostname() {
     for (first, second, expected) in [((2, "a"), (1, "b"), "b"), ((1, "b"), (1, "a"), "a")] {
         let routes = [first, second].map(|(created, name)| tls(name, created, &["x", "*.y"], name));
         let table = TlsTable::compile(&routes);
-        assert_eq!(describe(table.select(Some("x"), &mut rng)), expected);
-        assert_eq!(describe(table.select(Some("x.y"), &mut rng)), expected);
+        assert_eq!(describe(table.select(Some("x"), None, &mut rng)), expected);
+        assert_eq!(
+            describe(table.select(Some("x.y"), None, &mut rng)),
+            expected
+        );
     }
 }
 
@@ -101,7 +108,7 @@ fn invalid_backends_reject_their_share() {
     let mut rng = StdRng::seed_from_u64(1);
     let mut to_v1 = 0;
     for _ in 0..1000 {
-        match describe(table.select(&mut rng)).as_str() {
+        match describe(table.select(None, &mut rng)).as_str() {
             "v1" => to_v1 += 1,
             other => assert_eq!(other, "the route's backend is invalid: invalid"),
         }
@@ -111,7 +118,7 @@ fn invalid_backends_reject_their_share() {
         backends: backends("v1*0"),
         ..Default::default()
     });
-    assert_eq!(none.select(&mut rng), Err(RouteError::NoBackend));
+    assert_eq!(none.select(None, &mut rng), Err(RouteError::NoBackend));
     let port = TcpBackend {
         weight: 1,
         target: Some(Target::Destination(Default::default())),
@@ -121,7 +128,7 @@ fn invalid_backends_reject_their_share() {
         ..Default::default()
     });
     assert_eq!(
-        port.select(&mut rng),
+        port.select(None, &mut rng),
         Err(RouteError::InvalidBackend("0 is not a port"))
     );
 }
@@ -143,6 +150,6 @@ fn first_tcp_route_wins() {
     };
     let mut rng = StdRng::seed_from_u64(1);
     for _ in 0..100 {
-        assert_eq!(describe(table.select(&mut rng)), "v1");
+        assert_eq!(describe(table.select(None, &mut rng)), "v1");
     }
 }

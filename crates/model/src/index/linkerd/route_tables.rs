@@ -16,8 +16,10 @@ use proto::waypoint::http_backend::Target;
 
 use super::egress::{add_traffic_policy, other_egress_ports};
 use super::routes::linkerd_profile;
+use super::workload::follows_linkerd;
 use crate::index::routes::backends::WaypointResolver;
 use crate::index::state::State;
+use crate::index::workloads::hosts::service_of_host;
 use crate::input::linkerd::route::restrict_to_hosts;
 use crate::input::linkerd::traffic::Annotations;
 use crate::input::route::tables::{AttachedRoute, RouteResolver, ServedService};
@@ -192,9 +194,59 @@ pub(crate) fn add_linkerd_routes(
         }
 
         add_profiles(&WaypointResolver::new(state, served), profiles, &own, port);
+        for table in &mut port.tables {
+            complete_splits(state, &name.namespace, table);
+        }
     }
     if kind == Kind::EgressNetwork {
         message.other_ports = Some(Box::new(other_egress_ports(state, name)));
+    }
+}
+
+/// As in Linkerd, a split leaves out the backends that are unavailable. Istio's routes keep sending them their share.
+fn complete_splits(state: &State, namespace: &str, table: &mut wire::RouteTable) {
+    let follows = follows_linkerd(state, namespace);
+    let is_linkerds = |kind: &str| {
+        [Kind::LinkerdHTTPRoute, Kind::ServiceProfile]
+            .map(Kind::as_str)
+            .contains(&kind)
+            || follows && kind != Kind::VirtualService.as_str()
+    };
+    let routes = table
+        .http
+        .iter_mut()
+        .filter(|route| is_linkerds(&route.kind));
+    let splits = routes
+        .flat_map(|route| &mut route.rules)
+        .map(|rule| &mut rule.backends);
+    for backend in splits.filter(|backends| backends.len() > 1).flatten() {
+        if let Some(Target::Destination(destination)) = &mut backend.target {
+            skip_if_unavailable(state, destination);
+        }
+    }
+
+    let tcp = table.tcp.iter_mut().map(|route| &mut route.backends);
+    let splits = tcp.chain(table.tls.iter_mut().map(|route| &mut route.backends));
+    for backend in splits
+        .filter(|backends| follows && backends.len() > 1)
+        .flatten()
+    {
+        if let Some(wire::tcp_backend::Target::Destination(destination)) = &mut backend.target {
+            skip_if_unavailable(state, destination);
+        }
+    }
+}
+
+/// The backend's own failure accrual applies if the parent has none.
+fn skip_if_unavailable(state: &State, backend: &mut wire::Destination) {
+    let policy = backend.traffic_policy.get_or_insert_default();
+    policy.skipped_if_unavailable = true;
+
+    let service = service_of_host(state, &backend.hostname);
+    let annotations =
+        service.and_then(|name| state.linkerd.outbound.annotations(&name.key(Kind::Service)));
+    if let Some(accrual) = annotations.and_then(|annotations| annotations.accrual.as_ref()) {
+        policy.outlier_detection.get_or_insert(accrual.to_proto());
     }
 }
 

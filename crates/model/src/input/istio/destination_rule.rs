@@ -117,6 +117,7 @@ impl PortSettings {
             members: own.members,
             tls: self.tls.or(&parent.tls).cloned(),
             requires_mesh_tls: self.tls.requires_mesh(&parent.tls),
+            skipped_if_unavailable: false,
             proxy_protocol: own.proxy_protocol.or(inherited.proxy_protocol),
         }
     }

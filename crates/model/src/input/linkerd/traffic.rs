@@ -229,6 +229,7 @@ impl Annotations {
             attempts: self.retry_limit.unwrap_or(1).into(),
             codes: ERROR_STATUSES.filter(is_retried).map(u32::from).collect(),
             grpc_codes: self.grpc_retry.clone().unwrap_or_default(),
+            grpc_trailers: self.retries_grpc(),
             except_resets: true,
             header_timeout: self.retry_timeout.map(proto_duration),
             ..wire::Retry::default()

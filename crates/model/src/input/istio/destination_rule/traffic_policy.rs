@@ -23,6 +23,7 @@ impl PolicySpec<'_> {
         wire::TrafficPolicy {
             proxy_protocol: None,
             requires_mesh_tls: false,
+            skipped_if_unavailable: false,
             load_balancer: self
                 .balancer
                 .map(|spec| balancer(spec, &format!("{at}.loadBalancer"), diag)),
