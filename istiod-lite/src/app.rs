@@ -155,7 +155,7 @@ pub async fn start(
     let interval = config.poll_interval;
     let writing = input_writer.run(state.clone(), leadership.clone(), interval, drain.clone());
     let input_writer = task::spawn("stored inputs", writing);
-    let (ca, ca_task) = ca.attach(&config, &state, &serving_cert);
+    let (ca, ca_task) = ca.attach(&config, &cluster, &state, &serving_cert);
     let keeper = CopyKeeper::new(state.clone(), ca.clone(), validity, &config);
     task::spawn("input copies", keeper.run(returned, drain.clone()));
     let indexer_failed = Indexer::start(

@@ -2,6 +2,7 @@
 //! Startup of Linkerd support: opens Linkerd's issuer as the CA, and runs the listeners of the sidecars' APIs.
 
 mod ca_bundle;
+pub(crate) mod issuer;
 pub(crate) mod values;
 pub(crate) mod webhook;
 

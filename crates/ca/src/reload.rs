@@ -41,6 +41,8 @@ pub struct ReloadableCa {
     issued: IssuedCertificates,
     replicas: Mutex<ReplicaCache>,
     revocations: Revocations,
+    /// From Linkerd's values.
+    linkerd_validity: Mutex<Option<crate::signing::Validity>>,
 }
 
 /// The desired state, from the files or the Secret.
@@ -98,6 +100,7 @@ impl ReloadableCa {
             issued: IssuedCertificates::new(settle_time),
             replicas: Mutex::new(ReplicaCache::single_replica()),
             revocations: Revocations::default(),
+            linkerd_validity: Mutex::new(None),
         })
     }
 
@@ -109,6 +112,12 @@ impl ReloadableCa {
     /// The domain of Linkerd's names, while Linkerd support is on.
     pub fn linkerd(&self) -> Option<&LinkerdDomain> {
         self.names.linkerd.as_ref()
+    }
+
+    /// Sets the validity of sidecars' certificates. Its lifetime also limits that of all other workloads, which have Linkerd
+    /// names too.
+    pub fn set_linkerd_validity(&self, validity: Option<crate::signing::Validity>) {
+        *self.linkerd_validity.lock() = validity;
     }
 
     /// Replaces the pods that have a Linkerd sidecar, each given with its `linkerd.io/trust-root-sha256`. Call it
@@ -173,8 +182,13 @@ impl ReloadableCa {
         now: SystemTime,
     ) -> Result<Vec<String>, SignError> {
         let ca = self.active();
+        let limit = self
+            .linkerd_validity
+            .lock()
+            .map_or(Duration::MAX, |validity| validity.lifetime);
+        let ttl = ca.ttl(validity_seconds)?.min(limit);
         let (chain, not_after) =
-            ca.sign_with_expiry(csr_pem, identity, self.linkerd(), validity_seconds, now)?;
+            ca.sign_with_expiry(csr_pem, identity, self.linkerd(), ttl, now)?;
         self.record_issued(&ca, caller, identity, not_after);
         Ok(chain)
     }
@@ -195,7 +209,8 @@ impl ReloadableCa {
             "the identity has no Linkerd name",
         ))?;
         let ca = self.active();
-        let certificate = ca.sign_sidecar(request, &name, now)?;
+        let validity = *self.linkerd_validity.lock();
+        let certificate = ca.sign_sidecar(request, &name, validity, now)?;
         self.record_issued(&ca, caller, identity, certificate.not_after);
         Ok(certificate)
     }

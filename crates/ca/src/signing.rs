@@ -45,6 +45,23 @@ pub use self::verification::IssuedNames;
 use crate::rotation::{RootCert, TrustAnchor, TrustConfig};
 use crate::shared_secret::SharedSecret;
 
+/// When a certificate is valid, from the time that it is issued.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub struct Validity {
+    pub lifetime: Duration,
+    /// It is backdated by this much.
+    pub clock_skew: Duration,
+}
+
+impl Validity {
+    fn of(lifetime: Duration) -> Self {
+        Self {
+            lifetime,
+            clock_skew: CLOCK_SKEW,
+        }
+    }
+}
+
 /// Certificates are backdated by this much, for clients whose clock is behind.
 const CLOCK_SKEW: Duration = Duration::from_secs(120);
 
@@ -343,7 +360,7 @@ impl Ca {
         validity_seconds: i64,
         now: SystemTime,
     ) -> Result<Vec<String>, SignError> {
-        self.sign_with_expiry(csr_pem, identity, None, validity_seconds, now)
+        self.sign_with_expiry(csr_pem, identity, None, self.ttl(validity_seconds)?, now)
             .map(|(pems, _)| pems)
     }
 
@@ -354,28 +371,32 @@ impl Ca {
         csr_pem: &str,
         identity: &SpiffeId,
         linkerd: Option<&LinkerdDomain>,
-        validity_seconds: i64,
+        ttl: Duration,
         now: SystemTime,
     ) -> Result<(Vec<String>, SystemTime), SignError> {
-        let ttl = self.ttl(validity_seconds)?;
         let key = csr::public_key(csr_pem)?;
         let names = workload_names(identity, linkerd)?;
-        let leaf = self.issue(&key, names, WORKLOAD_USAGES.into(), ttl, now)?;
+        let leaf = self.issue(&key, names, WORKLOAD_USAGES.into(), Validity::of(ttl), now)?;
         let mut pems = vec![chain::pem(&leaf)];
         pems.extend(self.signing.chain.intermediates_pem.iter().cloned());
         pems.push(self.bundle.pem.clone());
         Ok((pems, self.not_after().min(now + ttl)))
     }
 
-    /// Issues a certificate that has only the DNS name `name`, for the default lifetime.
+    /// Issues a certificate that has only the DNS name `name`. As in Linkerd, the clock skew extends both ends of `validity`.
     pub(crate) fn sign_sidecar(
         &self,
         request: &SidecarRequest,
         name: &str,
+        validity: Option<Validity>,
         now: SystemTime,
     ) -> Result<SidecarCertificate, SignError> {
-        let (names, ttl) = (vec![dns_name(name)?], self.lifetimes.default);
-        let leaf = self.issue(&request.key, names, WORKLOAD_USAGES.into(), ttl, now)?;
+        let validity = validity.map_or(Validity::of(self.lifetimes.default), |given| Validity {
+            lifetime: (given.lifetime + given.clock_skew).min(self.lifetimes.max),
+            ..given
+        });
+        let (names, ttl) = (vec![dns_name(name)?], validity.lifetime);
+        let leaf = self.issue(&request.key, names, WORKLOAD_USAGES.into(), validity, now)?;
         Ok(SidecarCertificate {
             leaf,
             intermediates: self.signing.chain.intermediates.clone(),
@@ -399,7 +420,7 @@ impl Ca {
         let names = serving_names(names)?;
         let key = Zeroizing::new(KeyPair::generate().map_err(signing_error)?);
         let usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
-        let leaf = self.issue(&*key, names, usages, SERVING_TTL, now)?;
+        let leaf = self.issue(&*key, names, usages, Validity::of(SERVING_TTL), now)?;
         let mut chain = vec![leaf];
         chain.extend(self.signing.chain.intermediates.iter().cloned());
         let lifetime = SERVING_TTL.min(self.not_after().duration_since(now).unwrap_or_default());
@@ -410,7 +431,7 @@ impl Ca {
         })
     }
 
-    fn ttl(&self, validity_seconds: i64) -> Result<Duration, SignError> {
+    pub(crate) fn ttl(&self, validity_seconds: i64) -> Result<Duration, SignError> {
         match u64::try_from(validity_seconds) {
             Err(_) | Ok(0) => Ok(self.lifetimes.default),
             Ok(seconds) if seconds > self.lifetimes.max.as_secs() => Err(SignError::TooLong {
@@ -426,7 +447,7 @@ impl Ca {
         key: &impl PublicKeyData,
         names: Vec<SanType>,
         usages: Vec<ExtendedKeyUsagePurpose>,
-        ttl: Duration,
+        validity: Validity,
         now: SystemTime,
     ) -> Result<CertificateDer<'static>, SignError> {
         match self.check_validity(now) {
@@ -438,8 +459,9 @@ impl Ca {
         }
 
         let mut params = CertificateParams::default();
-        params.not_before = (now - CLOCK_SKEW).into();
-        params.not_after = OffsetDateTime::from(now + ttl).min(self.signing.chain.not_after());
+        params.not_before = (now - validity.clock_skew).into();
+        params.not_after =
+            OffsetDateTime::from(now + validity.lifetime).min(self.signing.chain.not_after());
         params.serial_number = Some(serial());
         params.subject_alt_names = names;
         // With an empty subject the SAN is the only name, and is marked critical (RFC 5280 §4.2.1.6).

@@ -308,7 +308,7 @@ fn leading_number(text: &str) -> Option<(f64, &str)> {
 }
 
 /// Parses Go's durations, as in `1m30s`.
-fn seconds(mut text: &str) -> Option<f64> {
+pub(crate) fn seconds(mut text: &str) -> Option<f64> {
     const UNITS: [(&str, f64); 7] = [
         ("ns", 1e-9),
         ("us", 1e-6),

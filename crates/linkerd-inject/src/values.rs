@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The Helm values of Linkerd's control plane, as far as injection reads them.
+//! The Helm values of Linkerd's control plane, as far as Culvert reads them.
 
 use std::ops::RangeInclusive;
+use std::time::Duration;
 
 use kinds::linkerd::annotations::{SKIP_INBOUND_PORTS, SKIP_OUTBOUND_PORTS, SKIP_SUBNETS};
 use linkerd_policy::{Release, Settings, parse_ports};
@@ -17,6 +18,7 @@ const DEFAULTS: &str = r#"{
   "clusterDomain": "cluster.local", "imagePullPolicy": "IfNotPresent", "disableIPv6": true, "cniEnabled": false,
   "egress": {"globalEgressNetworkNamespace": "linkerd-egress"},
   "identity": {"serviceAccountTokenProjection": true},
+  "policyController": {"probeNetworks": ["0.0.0.0/0", "::/0"]},
   "debugContainer": {"image": {"name": "cr.l5d.io/linkerd/debug"}},
   "networkValidator": {"logLevel": "debug", "logFormat": "plain", "timeout": "10s"},
   "proxyInit": {
@@ -40,6 +42,11 @@ const DEFAULTS: &str = r#"{
     "outbound": {"server": {"http2": {"keepAliveInterval": "10s", "keepAliveTimeout": "3s"}}}
   }
 }"#;
+
+pub(crate) const LIFETIME: &str = "identity.issuer.issuanceLifetime";
+pub(crate) const CLOCK_SKEW: &str = "identity.issuer.clockSkewAllowance";
+/// Longer values would overflow a certificate's dates.
+const MAX_DURATION: Duration = Duration::from_secs(10 * 365 * 24 * 3600);
 
 /// Values over Linkerd's defaults. Paths are dotted, as in `proxy.image.name`.
 #[derive(Debug, Clone, PartialEq)]
@@ -97,8 +104,16 @@ impl Values {
         let opaque = self.text("proxy.opaquePorts");
         let opaque =
             Vec::from_iter(opaque.split(',').filter(|entry| !is_port_name(entry))).join(",");
+        let probes = self.get("policyController.probeNetworks").as_array();
+        let probes: Result<_, _> = probes
+            .into_iter()
+            .flatten()
+            .map(|network| text(network).parse())
+            .collect();
 
         Ok(Settings {
+            probe_networks: probes
+                .map_err(|error| format!("policyController.probeNetworks: {error}"))?,
             namespace: namespace.to_owned(),
             trust_domain: self.text_or("identityTrustDomain", "clusterDomain"),
             default_policy: (self.text("proxy.defaultInboundPolicy").parse())
@@ -110,6 +125,19 @@ impl Values {
             always_uses_inbound_port: self.text("proxy.outboundTransportMode") != "transparent",
             ..Settings::default()
         })
+    }
+
+    /// The lifetime of a sidecar's certificate and the allowance for clock skew, if the values have a lifetime.
+    pub fn certificate_validity(&self) -> Option<(Duration, Duration)> {
+        let clock_skew = self.duration(CLOCK_SKEW).unwrap_or(Duration::from_secs(10));
+        Some((self.duration(LIFETIME)?, clock_skew))
+    }
+
+    /// `None` unless it is a positive duration.
+    pub(crate) fn duration(&self, path: &str) -> Option<Duration> {
+        let duration =
+            Duration::try_from_secs_f64(crate::annotations::seconds(&self.text(path))?).ok();
+        duration.filter(|duration| !duration.is_zero() && *duration <= MAX_DURATION)
     }
 
     /// The release of the installation, if its version names one.

@@ -227,6 +227,7 @@ impl<'p> NamespacePolicies<'p> {
         let probes = workload.probes.iter().filter(|(own, _)| *own == port);
         let probes: Vec<_> = probes.map(|(_, path)| probe_match(path)).collect();
         if !probes.is_empty()
+            && !self.settings.probe_networks.is_empty()
             && inbound
                 .http_routes
                 .iter()
@@ -235,7 +236,7 @@ impl<'p> NamespacePolicies<'p> {
             let mut route = default_route("probe", http_rules(probes));
             route.authorizations.push(Authorization {
                 reference: Reference::default_named("probe"),
-                networks: Network::all(),
+                networks: Network::list(&self.settings.probe_networks),
                 authentication: Authentication::Unauthenticated,
             });
             inbound.http_routes.push(route);

@@ -17,6 +17,8 @@ pub struct Settings {
     /// Applies to ports without a Server, unless an annotation overrides it.
     pub default_policy: DefaultPolicy,
     pub cluster_networks: Vec<IpNet>,
+    /// From where a pod with a sidecar accepts requests for its probes.
+    pub probe_networks: Vec<IpNet>,
     /// The ports that are opaque for a workload without the annotation.
     pub opaque_ports: Vec<RangeInclusive<u16>>,
     /// Its EgressNetworks apply to the clients of every namespace that has none of its own.
@@ -54,6 +56,10 @@ impl Default for Settings {
             trust_domain: "cluster.local".to_owned(),
             default_policy: DefaultPolicy::AllUnauthenticated,
             cluster_networks: networks.collect(),
+            probe_networks: vec![
+                IpNet::V4(ipnet::Ipv4Net::default()),
+                IpNet::V6(ipnet::Ipv6Net::default()),
+            ],
             opaque_ports: parse_ports(Self::OPAQUE_PORTS).unwrap_or_default(),
             egress_namespace: "linkerd-egress".to_owned(),
             always_uses_inbound_port: true,

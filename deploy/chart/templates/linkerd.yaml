@@ -56,6 +56,10 @@ rules:
   resources: [secrets]
   resourceNames: [linkerd-identity-issuer]
   verbs: [get]
+# IssuerUpdated.
+- apiGroups: [""]
+  resources: [events]
+  verbs: [create]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: RoleBinding

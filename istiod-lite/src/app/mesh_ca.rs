@@ -80,6 +80,7 @@ impl OpenedCa {
     pub(super) fn attach(
         self,
         config: &Config,
+        cluster: &ClusterBackend,
         state: &SharedState,
         resolver: &Arc<ServingCertResolver>,
     ) -> (MeshCa, Option<CaReconciler>) {
@@ -105,6 +106,13 @@ impl OpenedCa {
             resolver: Arc::clone(resolver),
             names: config.ca.serving_names.clone(),
             ready,
+            linkerd: state
+                .linkerd
+                .as_ref()
+                .map(|support| linkerd::issuer::Issuer {
+                    installed: support.installed.clone(),
+                    client: cluster.client(),
+                }),
         };
         (MeshCa::Own(context), Some(reconciler))
     }

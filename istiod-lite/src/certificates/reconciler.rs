@@ -75,6 +75,7 @@ pub(crate) struct CaReconciler {
     pub resolver: Arc<ServingCertResolver>,
     pub names: Vec<ServingName>,
     pub ready: ReadyHandle,
+    pub linkerd: Option<crate::linkerd::issuer::Issuer>,
 }
 
 impl CaReconciler {
@@ -104,6 +105,9 @@ impl CaReconciler {
                 crl_unpublished = crl_unpublished && !self.publish_crl();
 
                 let changes = self.advance();
+                if let Some(linkerd) = self.linkerd.as_ref().filter(|_| changes.signer) {
+                    linkerd.record_update();
+                }
                 // Retry until it succeeds: the disk may be full temporarily.
                 unpublished |= changes.roots;
                 unpublished = unpublished && !self.publish();
@@ -114,7 +118,8 @@ impl CaReconciler {
 
     fn advance(&self) -> ca::CaChanges {
         let index = self.context.index.read();
-        if self.context.ca.linkerd().is_some() {
+        if let Some(linkerd) = &self.linkerd {
+            linkerd.configure(&self.context.ca);
             self.context
                 .ca
                 .observe_sidecars(index.sidecar_trust_roots());

@@ -160,6 +160,7 @@ fn differences(
             "clusterNetworks",
             wanted.cluster_networks != active.cluster_networks,
         ),
+        ("policyController.probeNetworks", wanted.probe_networks != active.probe_networks),
         (
             "egress.globalEgressNetworkNamespace",
             wanted.egress_namespace != active.egress_namespace,

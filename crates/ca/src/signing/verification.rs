@@ -109,7 +109,7 @@ impl Ca {
             self.signing.issuer.key(),
             names,
             usages.to_vec(),
-            Duration::ZERO,
+            super::Validity::of(Duration::ZERO),
             at,
         )?;
         let mut chain = vec![leaf];

@@ -99,6 +99,47 @@ async fn a_sidecar_gets_only_its_dns_name_and_an_ambient_pod_gets_both_names() {
 }
 
 #[tokio::test(flavor = "multi_thread")]
+async fn linkerds_values_set_the_validity_of_sidecars_and_limit_that_of_ambient_pods() {
+    let issuer = Issuer::new("root");
+    let values = json!({
+        "apiVersion": "v1", "kind": "ConfigMap", "metadata": {"name": "linkerd-config", "namespace": "linkerd"},
+        "data": {"values": "identity: {issuer: {issuanceLifetime: 0h5m0s, clockSkewAllowance: 10m}}"},
+    });
+    let server = start(
+        &issuer,
+        &[
+            ("web.json", web()),
+            ("ztunnel.json", ztunnel()),
+            ("values.json", values),
+        ],
+    )
+    .await;
+    let minutes = |der: &[u8]| {
+        let (_, leaf) = X509Certificate::from_der(der).unwrap();
+        (leaf.validity().not_after.timestamp() - leaf.validity().not_before.timestamp()) / 60
+    };
+
+    let sidecar = Sidecar::new(&server, &issuer.anchor);
+    let response = sidecar
+        .certify(sidecar.request(&server, WEB))
+        .await
+        .unwrap();
+    assert_eq!(minutes(&response.leaf_certificate), 10 + 5 + 10);
+
+    let chain = certificate(
+        &server,
+        ZTUNNEL,
+        Some("spiffe://cluster.local/ns/shop/sa/web"),
+    )
+    .await
+    .unwrap();
+    assert_eq!(
+        minutes(&CertificateDer::from_pem_slice(chain[0].as_bytes()).unwrap()),
+        2 + 5
+    );
+}
+
+#[tokio::test(flavor = "multi_thread")]
 async fn certify_refuses_with_linkerds_status_codes() {
     let issuer = Issuer::new("root");
     let server = start(&issuer, &[("web.json", web())]).await;
