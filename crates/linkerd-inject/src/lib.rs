@@ -20,6 +20,7 @@ mod proxy;
 mod redirection;
 #[cfg(test)]
 mod tests;
+mod unsupported;
 mod values;
 
 pub use annotations::{AnnotationProblem, check_annotations, is_sidecar_only};

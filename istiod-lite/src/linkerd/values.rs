@@ -66,6 +66,10 @@ pub(crate) async fn follow(
         problems = differences(started, &linkerds, &overrides);
     }
     problems.iter().for_each(|problem| report(problem));
+    values
+        .iter()
+        .flat_map(Values::unsupported)
+        .for_each(|problem| report(&problem));
 
     let (sender, receiver) = watch::channel(Installed {
         values: values.unwrap_or_default(),
@@ -160,7 +164,10 @@ fn differences(
             "clusterNetworks",
             wanted.cluster_networks != active.cluster_networks,
         ),
-        ("policyController.probeNetworks", wanted.probe_networks != active.probe_networks),
+        (
+            "policyController.probeNetworks",
+            wanted.probe_networks != active.probe_networks,
+        ),
         (
             "egress.globalEgressNetworkNamespace",
             wanted.egress_namespace != active.egress_namespace,

@@ -147,6 +147,12 @@ impl<'d> Installed<'d> {
         notes
             .iter()
             .filter_map(|note| self.on_values(Verdict::Works, note))
+            .chain(
+                self.values
+                    .unsupported()
+                    .iter()
+                    .filter_map(|message| self.on_values(Verdict::Unsupported, message)),
+            )
             .chain(self.ports_that_lose_tls())
             .collect()
     }
