@@ -39,7 +39,67 @@ pub(crate) struct Arguments {
     #[arg(long, value_parser = name, default_value = "linkerd")]
     linkerd_namespace: String,
     #[command(flatten)]
+    proxy: ProxyOptions,
+    #[command(flatten)]
     cluster: Cluster,
+}
+
+/// As in `linkerd inject`, each becomes an annotation.
+#[derive(Debug, Args)]
+struct ProxyOptions {
+    /// Run the proxy as a native sidecar, which is an init container that keeps running
+    #[arg(long, value_name = "BOOL", num_args = 0..=1, require_equals = true, default_missing_value = "true")]
+    native_sidecar: Option<bool>,
+    /// The CPU that the proxy requests
+    #[arg(long, value_name = "QUANTITY", value_parser = quantity)]
+    proxy_cpu_request: Option<String>,
+    /// The proxy's CPU limit
+    #[arg(long, value_name = "QUANTITY", value_parser = quantity)]
+    proxy_cpu_limit: Option<String>,
+    /// The memory that the proxy requests
+    #[arg(long, value_name = "QUANTITY", value_parser = quantity)]
+    proxy_memory_request: Option<String>,
+    /// The proxy's memory limit
+    #[arg(long, value_name = "QUANTITY", value_parser = quantity)]
+    proxy_memory_limit: Option<String>,
+}
+
+fn quantity(text: &str) -> Result<String, &'static str> {
+    let parsed = kinds::quantity::parse(text);
+    parsed
+        .map(|_| text.to_owned())
+        .ok_or("expected a quantity such as 100m or 64Mi")
+}
+
+impl ProxyOptions {
+    fn apply(&self, injector: &mut Injector) -> Result<(), Error> {
+        if let Some(is_native) = self.native_sidecar {
+            injector.override_annotation("proxy-enable-native-sidecar", &is_native.to_string());
+        }
+        for (resource, request, limit) in [
+            ("cpu", &self.proxy_cpu_request, &self.proxy_cpu_limit),
+            (
+                "memory",
+                &self.proxy_memory_request,
+                &self.proxy_memory_limit,
+            ),
+        ] {
+            if let (Some(request), Some(limit)) = (request, limit)
+                && kinds::quantity::parse(request) > kinds::quantity::parse(limit)
+            {
+                return Err(error(
+                    format!("--proxy-{resource}-limit"),
+                    format!("{limit} is below the request of {request}"),
+                ));
+            }
+            for (bound, value) in [("request", request), ("limit", limit)] {
+                if let Some(value) = value {
+                    injector.override_annotation(&format!("proxy-{resource}-{bound}"), value);
+                }
+            }
+        }
+        Ok(())
+    }
 }
 
 /// One YAML document of the input. A list has several objects, and a comment has none.
@@ -125,7 +185,9 @@ fn injector(
         yaml => Values::parse(yaml).map_err(invalid)?,
     };
     let settings = values.settings(namespace).map_err(invalid)?;
-    Ok(Injector::with_values(&settings, values, &anchors))
+    let mut injector = Injector::with_values(&settings, values, &anchors);
+    arguments.proxy.apply(&mut injector)?;
+    Ok(injector)
 }
 
 /// The path itself, or the manifest files under it.
@@ -252,6 +314,50 @@ mod tests {
         let injector =
             Injector::with_values(&values.settings("linkerd").unwrap(), values, "anchors");
         rewrite(&split(Path::new("-"), input)?, &injector, mode)
+    }
+
+    #[test]
+    fn the_proxy_options_become_annotations_and_shape_the_sidecar() {
+        #[derive(clap::Parser)]
+        struct CommandLine {
+            #[command(flatten)]
+            arguments: Arguments,
+        }
+        let inject = |flags: &str| {
+            let words = ["inject", "-"].into_iter().chain(flags.split(' '));
+            let CommandLine { arguments } =
+                clap::Parser::try_parse_from(words).map_err(|cause| error("", cause))?;
+            let pod = "{apiVersion: v1, kind: Pod, metadata: {name: web}, spec: {containers: [{name: app}]}}";
+            let (text, _) = rewrite(
+                &split(Path::new("-"), pod)?,
+                &injector(&arguments, |_| Ok(None))?,
+                Mode::Sidecar,
+            )?;
+            Ok::<Value, Error>(serde_saphyr::from_str(&text).unwrap())
+        };
+
+        let pod =
+            inject("--native-sidecar=false --proxy-cpu-request 100m --proxy-memory-limit 1Gi")
+                .unwrap();
+        assert_eq!(
+            pod["metadata"]["annotations"]["config.linkerd.io/proxy-cpu-request"],
+            "100m"
+        );
+        assert_eq!(
+            pod["spec"]["containers"][0]["resources"],
+            json!({"requests": {"cpu": "100m"}, "limits": {"memory": "1Gi"}})
+        );
+        assert_eq!(
+            inject("--native-sidecar").unwrap()["spec"]["initContainers"][1]["restartPolicy"],
+            "Always"
+        );
+
+        let cause = |flags| inject(flags).unwrap_err().cause;
+        assert!(cause("--proxy-cpu-limit lots").contains("expected a quantity"));
+        assert_eq!(
+            cause("--proxy-cpu-request 2 --proxy-cpu-limit 500m"),
+            "500m is below the request of 2"
+        );
     }
 
     #[test]

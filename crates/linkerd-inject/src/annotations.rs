@@ -155,7 +155,7 @@ fn row_name(name: &str) -> &str {
     name.strip_prefix(PREFIXES[0]).unwrap_or(name)
 }
 
-fn full_name(name: &str) -> String {
+pub(crate) fn full_name(name: &str) -> String {
     match name.contains('/') {
         true => name.to_owned(),
         false => format!("{}{name}", PREFIXES[0]),

@@ -24,6 +24,8 @@ pub struct Injector {
     trust_anchors: String,
     /// The entries of `proxy.opaquePorts` that name a container port.
     opaque_names: Vec<String>,
+    /// Annotations that [`Self::rewrite`] sets on each pod template that it injects.
+    overrides: Vec<(String, String)>,
 }
 
 /// What [`Injector::rewrite`] adds to a manifest.
@@ -71,7 +73,14 @@ impl Injector {
             settings: settings.clone(),
             values,
             trust_anchors: trust_anchors.to_owned(),
+            overrides: Vec::new(),
         }
+    }
+
+    /// Makes [`Self::rewrite`] set the annotation `config.linkerd.io/NAME`.
+    pub fn override_annotation(&mut self, name: &str, value: &str) {
+        self.overrides
+            .push((annotations::full_name(name), value.to_owned()));
     }
 
     /// Handles a Pod or Service that is being created in `namespace`, a Namespace object.
@@ -144,6 +153,9 @@ impl Injector {
                 .or(is_ambient.then_some(Skip::Ambient));
             if skip.is_none() {
                 *template = bare;
+                for (name, value) in &self.overrides {
+                    template["metadata"]["annotations"][name] = value.as_str().into();
+                }
             }
 
             match mode {
