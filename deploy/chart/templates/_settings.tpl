@@ -115,6 +115,9 @@ WARNING: kubeProxyReplacement is not supported: kube-proxy must run on every nod
 {{- if and .Values.devices (not (include "culvert.ipam" . | fromJson).l2) }}
 WARNING: devices has no effect without l2announcements.enabled
 {{- end }}
+{{- if eq (toString .Values.rollOutCiliumPods) "false" }}
+WARNING: despite rollOutCiliumPods=false, the IPAM agents restart when their settings change. In a migration, each waits for the operator
+{{- end }}
 {{- if .Values.k8sClientRateLimit }}
 WARNING: k8sClientRateLimit has no effect: the agents do not limit their requests
 {{- end }}

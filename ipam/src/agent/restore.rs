@@ -3,7 +3,7 @@
 //! Start-up, until the first address may be assigned:
 //!
 //! 1. Read the journal, and apply the deferred deletions.
-//! 2. Read the Node, its CiliumNode and its settings. Refuse a change of mode while pods run.
+//! 2. Read the Node, its CiliumNode and its settings. Refuse a change of mode while pods run, or wait for their migration.
 //! 3. Wait for the node's capacity.
 //! 4. Recover the addresses of running pods that the journal does not have.
 //! 5. Reserve the node's own addresses, and write the journal.
@@ -69,7 +69,7 @@ pub(super) async fn run(
         .as_ref()
         .is_some_and(|previous| previous.mode == settings.mode);
 
-    let objects = match api {
+    let mut objects = match api {
         Some(api) if is_complete => timeout(API_SERVER_TIMEOUT, read_objects(api, &settings))
             .await
             .ok()
@@ -77,30 +77,32 @@ pub(super) async fn run(
         Some(api) => Some(wait_for_objects(api, &settings, &problems).await),
         None => None,
     };
-    let cilium_node = objects
-        .as_ref()
-        .and_then(|objects| objects.cilium_node.as_deref());
     let mut pods = api
         .filter(|_| !is_complete)
         .map(|api| recovery::watch_pods(api, &settings.node_name));
-    if let Some(pods) = &mut pods {
+    if let (Some(api), Some(pods), Some(objects)) = (api, &mut pods, &mut objects) {
         problems.set(
             Problem::Starting,
             Some("waiting for the list of this node's pods".into()),
         );
         pods.listed().await;
         let found = PodAddresses::read(&settings.netns_dir, Some(pods)).await?;
-        check_previous_mode(
-            &settings,
-            cilium_node,
-            &found,
-            records.as_deref().unwrap_or_default(),
-        )?;
-        if let (Some(records), Some(cilium_node)) = (&mut records, cilium_node) {
+        let journaled = records.as_deref().unwrap_or_default();
+        while is_unmigrated(&settings, objects.cilium_node.as_deref(), &found, journaled)? {
+            let message = "waiting for the operator to migrate this node to multi-pool, for which it needs \
+                --enable-cluster-pool-to-multi-pool-migration; otherwise keep --ipam cluster-pool";
+            problems.set(Problem::Starting, Some(message.into()));
+            sleep(RETRY_DELAY).await;
+            *objects = wait_for_objects(api, &settings, &problems).await;
+        }
+        if let (Some(records), Some(cilium_node)) = (&mut records, &objects.cilium_node) {
             adapt_to_migration(records, cilium_node);
         }
     }
 
+    let cilium_node = objects
+        .as_ref()
+        .and_then(|objects| objects.cilium_node.as_deref());
     let own_defaults = cilium_node.and_then(defaults::of_node).or(stored_defaults);
     settings.datapath.defaults = match own_defaults {
         Some(defaults) => defaults,
@@ -275,20 +277,20 @@ async fn wait_for_objects(api: &Api, settings: &Settings, problems: &Problems) -
     }
 }
 
-/// Fails if pods run that have their addresses from another mode, unless the operator has migrated the node.
-fn check_previous_mode(
+/// Whether pods run whose blocks the operator has yet to migrate. Fails if they are from a mode that has no migration.
+fn is_unmigrated(
     settings: &Settings,
     cilium_node: Option<&CiliumNode>,
     found: &PodAddresses,
     records: &[Record],
-) -> anyhow::Result<()> {
+) -> anyhow::Result<bool> {
     let journaled = Allocator::restore(settings.allocator(), records.to_vec());
     let journaled = journaled
         .allocations()
         .filter(|allocation| !allocation.reserved)
         .map(|allocation| &*allocation.owner);
     let Some(pod) = journaled.chain(found.running().map(|(_, pod)| pod)).next() else {
-        return Ok(());
+        return Ok(false);
     };
     // Records are passed only at the first start after cluster-pool.
     let last_mode = if records.is_empty() {
@@ -297,16 +299,12 @@ fn check_previous_mode(
         Some(Mode::ClusterPool)
     };
     match last_mode {
-        Some(last) if is_migration(last, settings.mode) => ensure!(
-            cilium_node.is_some_and(|node| node.spec.ipam.pod_cidrs.is_empty()
-                && !node.spec.ipam.pools.allocated.is_empty()),
-            "{}; to migrate a running node, first start the operator with --enable-cluster-pool-to-multi-pool-migration",
-            mode_switch(last, settings.mode, pod)
-        ),
-        Some(last) if last != settings.mode => return Err(mode_switch(last, settings.mode, pod)),
-        _ => {}
+        Some(last) if is_migration(last, settings.mode) => Ok(cilium_node.is_none_or(|node| {
+            !node.spec.ipam.pod_cidrs.is_empty() || node.spec.ipam.pools.allocated.is_empty()
+        })),
+        Some(last) if last != settings.mode => Err(mode_switch(last, settings.mode, pod)),
+        _ => Ok(false),
     }
-    Ok(())
 }
 
 /// Moves the allocations of the mode `cluster-pool` to the pool that the operator has put their block in.

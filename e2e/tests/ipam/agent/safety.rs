@@ -197,10 +197,8 @@ fn without_its_journal_the_agent_waits_for_the_pods_and_keeps_their_addresses() 
         &json!("cluster-pool"),
     )?;
     agent.restart_with(&["--ipam=multi-pool"])?;
-    assert_exits_with(
-        &mut agent,
-        "first start the operator with --enable-cluster-pool-to-multi-pool-migration",
-    )?;
+    agent.wait_for_log("waiting for the operator to migrate this node")?;
+    assert!(node.add("shop", "early").is_err());
 
     lose_state(&cluster, &mut agent)?;
     cluster.fault_proxy().block();
@@ -229,6 +227,35 @@ fn without_its_journal_the_agent_waits_for_the_pods_and_keeps_their_addresses() 
         [ips[1]]
     );
     Ok(())
+}
+
+#[test]
+fn an_agent_that_restarts_before_the_migration_waits_for_its_operator() -> Result<()> {
+    let cluster = TestCluster::start(1)?;
+    let node = &cluster.nodes[0];
+    let mut agent = cluster.agent(0, &["--ipam=cluster-pool"])?;
+    assign(&cluster, json!({"podCIDRs": ["10.5.0.0/28"]}))?;
+    agent.wait_ready()?;
+    cluster.api.pod("shop", "old", NODE, &json!({}))?;
+    let old = node.add("shop", "old")?;
+
+    agent.restart_with(&["--ipam=multi-pool"])?;
+    agent.wait_for_log("waiting for the operator to migrate this node")?;
+    put_default_pool(&cluster, "10.5.0.0/16", 28)?;
+    let _operator = cluster.operator(&["--ipam=multi-pool", "--enable-cluster-pool-to-multi-pool-migration=true"])?;
+    agent.wait_ready()?;
+    let owners = node.allocations()?;
+    let address = old.addresses()[0].to_string();
+    let owner = owners.iter().find(|(key, _)| key.ends_with(&address));
+    assert_eq!(owner.map(|(_, owner)| owner.as_str()), Some("shop/old [restored]"), "{owners:?}");
+    Ok(())
+}
+
+fn put_default_pool(cluster: &TestCluster, cidr: &str, mask_size: u8) -> Result<()> {
+    cluster.api.put(&json!({
+        "apiVersion": "cilium.io/v2alpha1", "kind": "CiliumPodIPPool", "metadata": {"name": "default"},
+        "spec": {"ipv4": {"cidrs": [cidr], "maskSize": mask_size}},
+    }))
 }
 
 #[test]
@@ -279,12 +306,7 @@ fn a_deleted_cilium_node_returns_with_its_range_which_waits_for_the_operator() -
 fn a_node_moves_from_a_removed_cidr_to_a_block_outside_the_service_range() -> Result<()> {
     let cluster = TestCluster::start(1)?;
     let node = &cluster.nodes[0];
-    let set_cidr = |cidr: &str| {
-        cluster.api.put(&json!({
-            "apiVersion": "cilium.io/v2alpha1", "kind": "CiliumPodIPPool", "metadata": {"name": "default"},
-            "spec": {"ipv4": {"cidrs": [cidr], "maskSize": 27}},
-        }))
-    };
+    let set_cidr = |cidr: &str| put_default_pool(&cluster, cidr, 27);
     set_cidr("10.30.0.0/16")?;
     let _operator = cluster.operator(&["--ipam=multi-pool"])?;
     let agent = cluster.agent(0, &["--ipam=multi-pool", FAST_UPDATES])?;
