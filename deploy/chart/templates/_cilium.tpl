@@ -25,7 +25,7 @@ more that only describe what Culvert always does. */ -}}
 {{- $clouds := list "eni" "azure" "alibabacloud" }}
 {{- range $cloud := $clouds }}
 {{- if dig $cloud "enabled" false $values }}
-{{- if ne ($values.mode | default $cloud) $cloud }}{{ fail (printf "%s.enabled needs ipam.mode=%s" $cloud $cloud) }}{{ end }}
+{{- if and (has $values.mode $clouds) (ne (toString $values.mode) $cloud) }}{{ fail (printf "%s.enabled needs ipam.mode=%s" $cloud $cloud) }}{{ end }}
 {{- $values = set $values "mode" $cloud }}
 {{- end }}
 {{- end }}
@@ -50,7 +50,7 @@ more that only describe what Culvert always does. */ -}}
 {{- end }}
 
 {{- if and (eq (toString $values.kubeProxyReplacement) "true") (lookup "v1" "Namespace" "" "kube-system") (not (lookup "apps/v1" "DaemonSet" "kube-system" "kube-proxy")) }}
-{{- fail "kubeProxyReplacement is not supported, and the cluster has no DaemonSet kube-proxy: run kube-proxy on every node, and remove this value" }}
+{{- fail "kubeProxyReplacement is not supported, and the cluster has no DaemonSet kube-proxy, which Services need: add it with `kubeadm init phase addon kube-proxy` or as your provider's add-on, or remove this value if kube-proxy runs in another way" }}
 {{- end }}
 
 {{- /* The keys of Cilium's configuration that decide which workloads and rights are needed. */}}

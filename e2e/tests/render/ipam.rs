@@ -207,6 +207,16 @@ fn values_are_read_where_the_chart_of_cilium_has_them() -> Result<()> {
             json!({"LIMIT_IPAM_API_QPS": "8", "CLUSTER_NAME": "east"}),
         ),
         (
+            "eni.enabled=true,ipam.mode=cluster-pool",
+            AGENT,
+            json!({"IPAM": "eni"}),
+        ),
+        (
+            "ipam.mode=multi-pool,operator.rollOutPods=true,rollOutCiliumPods=false",
+            AGENT,
+            json!({"IPAM": "multi-pool"}),
+        ),
+        (
             "nodeIPAM.enabled=true,defaultLBServiceIPAM=nodeipam,enableLBIPAM=false",
             OPERATOR,
             json!({"ENABLE_NODE_IPAM": "true", "DEFAULT_LB_SERVICE_IPAM": "nodeipam", "ENABLE_LB_IPAM": "false"}),
