@@ -32,6 +32,16 @@ use crate::datapath;
 use crate::rest::{self, AddressDetails, AttachedAddress, AttachmentKey};
 
 const MAX_OWNER_BYTES: usize = 512;
+/// How long an ADD waits for the operator to assign a block, and how often it looks. A failed one costs the kubelet's backoff.
+const BLOCK_TIMEOUT: Duration = Duration::from_secs(3);
+const BLOCK_POLL_INTERVAL: Duration = Duration::from_millis(50);
+
+/// Why a request has got no address.
+struct Shortage {
+    message: String,
+    /// Whether the operator is expected to assign another block.
+    is_temporary: bool,
+}
 
 /// The socket of a request.
 pub(super) struct Caller(pub(super) OwnedFd);
@@ -110,7 +120,18 @@ impl Service {
             self.choose_pools(&mut request, None, "").await?;
             turn = self.turn(caller).await?;
         }
-        let allocations = self.allocate_next(request)?;
+        let deadline = tokio::time::Instant::now() + BLOCK_TIMEOUT;
+        let allocations = loop {
+            match self.allocate_next(request.clone()) {
+                Ok(allocations) => break allocations,
+                Err(shortage)
+                    if shortage.is_temporary && tokio::time::Instant::now() < deadline => {}
+                Err(shortage) => return Err(refuse(&request.owner, shortage.message)),
+            }
+            drop(turn);
+            tokio::time::sleep(BLOCK_POLL_INTERVAL).await;
+            turn = self.turn(caller).await?;
+        };
         drop(turn);
         if let Some(routing) = &self.routing {
             // The DEL that follows a failed ADD releases the addresses.
@@ -164,16 +185,15 @@ impl Service {
         Ok(())
     }
 
-    fn allocate_next(&self, request: Request) -> Result<Vec<Allocation>, ApiError> {
-        let owner = request.owner.clone();
+    fn allocate_next(&self, request: Request) -> Result<Vec<Allocation>, Shortage> {
         if self.state.settings.mode == Mode::DelegatedPlugin {
-            return Err(refuse(
-                &owner,
-                "Operation not supported: with --ipam delegated-plugin, another plugin assigns the addresses",
-            ));
+            return Err(Shortage {
+                message: "Operation not supported: with --ipam delegated-plugin, another plugin assigns the addresses".to_owned(),
+                is_temporary: false,
+            });
         }
         // The pool that has no address. The router's is the default pool.
-        let mut failed_pool = self.state.settings.default_pool.clone();
+        let mut failed_pool = None;
         let result = self.state.change(|allocator, journal| {
             // Until the node has its router address, a pod could take the last free address.
             if let Some(family) = self
@@ -191,7 +211,7 @@ impl Service {
                     if let Error::Exhausted { pool, .. } | Error::PoolUnavailable { pool, .. } =
                         &error
                     {
-                        failed_pool.clone_from(pool);
+                        failed_pool = Some(pool.clone());
                     }
                     error.to_string()
                 })?;
@@ -203,11 +223,19 @@ impl Service {
         result.map_err(|error| {
             // The demand has grown.
             self.state.notify();
-            let causes = capacity::causes(&self.state, &failed_pool).into_iter();
-            refuse(
-                &owner,
-                causes.fold(error, |text, cause| format!("{text}; {cause}")),
-            )
+            let settings = &self.state.settings;
+            let causes = capacity::causes(
+                &self.state,
+                failed_pool.as_ref().unwrap_or(&settings.default_pool),
+            );
+            Shortage {
+                is_temporary: settings.mode == Mode::MultiPool
+                    && failed_pool.is_some()
+                    && causes.is_empty(),
+                message: causes
+                    .iter()
+                    .fold(error, |text, cause| format!("{text}; {cause}")),
+            }
         })
     }
 

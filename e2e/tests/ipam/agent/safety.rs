@@ -8,8 +8,8 @@ use ipnet::IpNet;
 use serde_json::{Value, json};
 
 use super::{
-    FAST_UPDATES, NODE, assert_exits_with, assign, cilium_node_path, exhaust, lose_state, post,
-    release, running_pod, wait_for_field,
+    FAST_UPDATES, NODE, assign, cilium_node_path, exhaust, lose_state, post, release, running_pod,
+    wait_for_field,
 };
 use crate::fixture::{TestCluster, wait};
 
@@ -242,12 +242,39 @@ fn an_agent_that_restarts_before_the_migration_waits_for_its_operator() -> Resul
     agent.restart_with(&["--ipam=multi-pool"])?;
     agent.wait_for_log("waiting for the operator to migrate this node")?;
     put_default_pool(&cluster, "10.5.0.0/16", 28)?;
-    let _operator = cluster.operator(&["--ipam=multi-pool", "--enable-cluster-pool-to-multi-pool-migration=true"])?;
+    let _operator = cluster.operator(&[
+        "--ipam=multi-pool",
+        "--enable-cluster-pool-to-multi-pool-migration=true",
+    ])?;
     agent.wait_ready()?;
     let owners = node.allocations()?;
     let address = old.addresses()[0].to_string();
     let owner = owners.iter().find(|(key, _)| key.ends_with(&address));
-    assert_eq!(owner.map(|(_, owner)| owner.as_str()), Some("shop/old [restored]"), "{owners:?}");
+    assert_eq!(
+        owner.map(|(_, owner)| owner.as_str()),
+        Some("shop/old [restored]"),
+        "{owners:?}"
+    );
+    Ok(())
+}
+
+#[test]
+fn an_add_that_needs_a_new_block_waits_for_it() -> Result<()> {
+    let cluster = TestCluster::start(1)?;
+    put_default_pool(&cluster, "10.5.0.0/24", 32)?;
+    let _operator = cluster.operator(&["--ipam=multi-pool"])?;
+    let agent = cluster.agent(
+        0,
+        &[
+            "--ipam=multi-pool",
+            "--ipam-multi-pool-pre-allocation=default=0",
+        ],
+    )?;
+    agent.wait_ready()?;
+    for name in ["first", "second", "third"] {
+        cluster.api.pod("shop", name, NODE, &json!({}))?;
+        assert_eq!(cluster.nodes[0].add("shop", name)?.addresses().len(), 1);
+    }
     Ok(())
 }
 

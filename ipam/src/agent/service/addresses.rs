@@ -55,7 +55,8 @@ impl Service {
             host_addressing: self.addressing(),
             ..Default::default()
         };
-        for allocation in self.allocate_next(request)? {
+        let allocations = self.allocate_next(request);
+        for allocation in allocations.map_err(|shortage| super::refuse(owner, shortage.message))? {
             let pair = &mut response.address;
             let (ip, pool, details) = match allocation.family() {
                 Family::Ipv4 => (&mut pair.ipv4, &mut pair.ipv4_pool_name, &mut response.ipv4),
