@@ -353,3 +353,27 @@ fn remote_services_are_ignored_while_off_under_the_own_name_and_in_undiscovered_
         assert_eq!(added, [is_added; 2]);
     }
 }
+
+#[test]
+fn an_account_without_local_pods_may_run_in_a_linked_cluster() {
+    let policy = object::<kinds::AuthorizationPolicy>(json!({
+        "metadata": {"name": "callers", "namespace": "x"},
+        "spec": {"rules": [{"from": [{"source": {"principals": ["cluster.local/ns/x/sa/elsewhere"]}}]}]},
+    }));
+    let mut index = Index::new(mesh()).with_multi_cluster(true);
+    index.apply(
+        application("a", "10.0.0.1", "true")
+            .into_iter()
+            .chain([policy])
+            .map(Event::Applied),
+    );
+    let is_reported = |index: &Index| {
+        let mut findings = index.rule_findings().into_values().flatten();
+        findings.any(|finding| finding.code == model::finding::Code::UnknownSource)
+    };
+    assert!(is_reported(&index));
+
+    let update = connect(&index, "e", &Objects::new()).take_update();
+    index.apply_remote("e", update);
+    assert!(!is_reported(&index));
+}

@@ -65,7 +65,8 @@ impl<'s> Sources<'s> {
             .entry(namespace)
             .or_insert_with(|| service_accounts(state, namespace))
             .as_ref()?;
-        (!name.contains('*') && !in_use.contains(name.as_str()))
+        // A linked cluster exports only some of its pods.
+        (!has_linked_clusters(state) && !name.contains('*') && !in_use.contains(name.as_str()))
             .then(|| format!("no workload runs as the service account {namespace}/{name}"))
     }
 }
