@@ -41,6 +41,9 @@ pub(crate) struct LinkArgs {
     /// The name to verify in the remote API server's certificate
     #[arg(long, value_name = "NAME")]
     tls_server_name: Option<String>,
+    /// A PEM file with the CA of the remote API server's certificate, if that is not the cluster's own CA, as behind a proxy
+    #[arg(long, value_name = "FILE", value_parser = read_certificate_authority)]
+    certificate_authority: Option<String>,
     /// The reader's service account in the remote cluster; defaults to the link's last one, else culvert-reader
     #[arg(long, value_name = "NAME", value_parser = kubectl::name)]
     service_account: Option<String>,
@@ -92,6 +95,11 @@ impl RemoteArgs {
             namespace: namespace.unwrap_or(&local.system_namespace).clone(),
         }
     }
+}
+
+fn read_certificate_authority(path: &str) -> Result<String, String> {
+    let pem = std::fs::read_to_string(path).map_err(|error| error.to_string())?;
+    Ok(objects::certificate_authority(&pem)?)
 }
 
 fn cluster_name(text: &str) -> Result<String, String> {
@@ -213,7 +221,9 @@ pub(super) fn link(args: &LinkArgs) -> CommandResult {
     let flags = Endpoint {
         server: args.server.clone(),
         tls_server_name: args.tls_server_name.clone(),
+        certificate_authority: args.certificate_authority.clone(),
     };
+    let has_flags = flags != Endpoint::default();
     let flags = flags.or(last.map(Endpoint::of_token).unwrap_or_default());
     let endpoint = (flags.clone()).or(remote.cluster.endpoint()?);
     let host = (endpoint.host())
@@ -270,7 +280,7 @@ pub(super) fn link(args: &LinkArgs) -> CommandResult {
     }
     // istiod stops reading a cluster whose Secret is updated, until it restarts.
     if is_for_istiod
-        && (is_new || args.server.is_some() || args.tls_server_name.is_some())
+        && (is_new || has_flags)
         && let Some(old) = local.find(&objects::secret_name(&cluster))?
     {
         local.delete(&old)?;

@@ -25,9 +25,10 @@ pub(super) const ISTIOD_READER: &str = "culvert-reader-istiod";
 pub(super) const TOKEN_OWNER_LABEL: &str = "culvert.io/linked-from";
 /// On a remote Secret: the UID of the cluster that it gives access to.
 pub(super) const REMOTE_UID_ANNOTATION: &str = "culvert.io/cluster-uid";
-/// On a token's Secret: `--server` and `--tls-server-name`, so that a later run keeps them.
+/// On a token's Secret: `--server`, `--tls-server-name` and `--certificate-authority`, so that a later run keeps them.
 const SERVER_ANNOTATION: &str = "culvert.io/server";
 const TLS_NAME_ANNOTATION: &str = "culvert.io/tls-server-name";
+const CA_ANNOTATION: &str = "culvert.io/certificate-authority-data";
 const ACCOUNT_ANNOTATION: &str = "kubernetes.io/service-account.name";
 
 /// Where the control plane reaches the remote API server. The keys are those of a kubeconfig's `cluster`.
@@ -36,6 +37,9 @@ const ACCOUNT_ANNOTATION: &str = "kubernetes.io/service-account.name";
 pub(super) struct Endpoint {
     pub(super) server: Option<String>,
     pub(super) tls_server_name: Option<String>,
+    /// PEM, in Base64. Without it, the CA of the token's Secret applies, which is the one that pods use.
+    #[serde(skip)]
+    pub(super) certificate_authority: Option<String>,
 }
 
 impl Endpoint {
@@ -45,16 +49,18 @@ impl Endpoint {
         Self {
             server: annotation(SERVER_ANNOTATION),
             tls_server_name: annotation(TLS_NAME_ANNOTATION),
+            certificate_authority: annotation(CA_ANNOTATION),
         }
     }
 
-    /// Falls back to `other` if there is no server. A TLS name is inherited only with its server.
+    /// Falls back to `other` if there is no server. A TLS name and a CA are inherited only with their server.
     pub(super) fn or(self, other: Self) -> Self {
         match self.server {
             Some(_) => self,
             None => Self {
                 server: other.server,
                 tls_server_name: self.tls_server_name.or(other.tls_server_name),
+                certificate_authority: self.certificate_authority.or(other.certificate_authority),
             },
         }
     }
@@ -122,6 +128,15 @@ pub(super) fn istiod_reader(namespace: &str, account: &str) -> Value {
     ]})
 }
 
+/// The value of [`Endpoint::certificate_authority`] for a file's text.
+pub(super) fn certificate_authority(pem: &str) -> Result<String, &'static str> {
+    // It is stored in an annotation, where a key must not end up.
+    match pem.contains("-----BEGIN CERTIFICATE-----") && !pem.contains("PRIVATE KEY") {
+        true => Ok(BASE64.encode(pem.trim_start_matches('\u{feff}'))),
+        false => Err("expected PEM certificates and no private key"),
+    }
+}
+
 /// A Secret that the token controller fills. `number` counts the rotations.
 pub(super) fn token(
     (namespace, account): (&str, &str),
@@ -135,6 +150,11 @@ pub(super) fn token(
         &mut annotations,
         TLS_NAME_ANNOTATION,
         flags.tls_server_name.as_deref(),
+    );
+    set(
+        &mut annotations,
+        CA_ANNOTATION,
+        flags.certificate_authority.as_deref(),
     );
     json!({
         "apiVersion": "v1", "kind": "Secret", "type": "kubernetes.io/service-account-token",
@@ -176,8 +196,11 @@ pub(super) fn remote_secret(
     let bearer = BASE64.decode(data("token")?);
     let bearer =
         bearer.map_err(|_| format!("Secret {} has an invalid token", token.metadata.name))?;
-    let mut server =
-        json!({"server": endpoint.server, "certificate-authority-data": data("ca.crt")?});
+    let roots = endpoint
+        .certificate_authority
+        .as_ref()
+        .map_or_else(|| data("ca.crt"), Ok)?;
+    let mut server = json!({"server": endpoint.server, "certificate-authority-data": roots});
     set(
         &mut server,
         "tls-server-name",

@@ -259,6 +259,7 @@ fn endpoint(server: Option<&str>, tls_server_name: Option<&str>) -> Endpoint {
     Endpoint {
         server: server.map(str::to_owned),
         tls_server_name: tls_server_name.map(str::to_owned),
+        certificate_authority: None,
     }
 }
 
@@ -293,6 +294,33 @@ fn a_token_keeps_its_number_account_and_server_for_the_next_run() {
     assert_eq!(Endpoint::default().or(Endpoint::of_token(&token)), flags);
     let other = endpoint(Some("https://b"), None);
     assert_eq!(other.clone().or(flags), other);
+}
+
+#[test]
+fn a_ca_file_replaces_the_tokens_ca_and_is_kept_for_the_next_run() {
+    use base64::Engine as _;
+
+    let issued = rcgen::generate_simple_self_signed(["proxy".to_owned()]).unwrap();
+    let pem = issued.cert.pem();
+    let flags = Endpoint {
+        certificate_authority: Some(objects::certificate_authority(&pem).unwrap()),
+        ..endpoint(Some("https://proxy"), None)
+    };
+    let mut token = objects::token(("system", "reader"), "1-2", 1, &flags);
+    token["data"] = json!({"token": "dG9rZW4=", "ca.crt": "dG9rZW4="});
+    let token = typed(token);
+
+    let kept = Endpoint::default().or(Endpoint::of_token(&token));
+    let secret = objects::remote_secret("system", ("west", "uid"), &kept, &token).unwrap();
+    let kubeconfig =
+        base64::prelude::BASE64_STANDARD.decode(secret["data"]["west"].as_str().unwrap());
+    let kubeconfig: Value = serde_json::from_slice(&kubeconfig.unwrap()).unwrap();
+    assert_eq!(
+        kubeconfig["clusters"][0]["cluster"]["certificate-authority-data"],
+        json!(flags.certificate_authority)
+    );
+
+    assert!(objects::certificate_authority(&(pem + &issued.signing_key.serialize_pem())).is_err());
 }
 
 #[test]
