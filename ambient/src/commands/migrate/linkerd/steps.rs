@@ -37,12 +37,13 @@ pub(super) fn plan(
         "ambient migrate linkerd takeover --linkerd-namespace {} --system-namespace {system}",
         settings.namespace
     );
-    let waypoints = report.waypoints.iter();
-    let waypoints = waypoints.map(|name| {
-        format!(
-            "ambient waypoint apply --namespace {} --enroll-namespace --wait",
-            quote(name)
-        )
+    let waypoints = report.waypoints.iter().flat_map(|name| {
+        let apply = format!("ambient waypoint apply --namespace {} --enroll-namespace --wait", quote(name));
+        if !report.with_server_routes.contains(name.as_str()) {
+            return vec![apply];
+        }
+        let order = format!("# A sidecar cannot call a moved pod of {name} by its address. In step 4, move such callers, as scrapers, first.");
+        vec![format!("{apply} --for all"), escape(&order)]
     });
     let pending = report
         .workloads

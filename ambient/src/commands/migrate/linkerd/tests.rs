@@ -127,6 +127,8 @@ fn l7_features_need_a_waypoint_in_the_namespace_of_their_service() {
         assert!(verdicts.contains(&format!("NeedsWaypoint {object}")), "{object}: {verdicts:?}");
         assert!(!verdicts.iter().any(|verdict| verdict.starts_with("Unsupported")), "{object}: {verdicts:?}");
         assert!(commands.contains("ambient waypoint apply --namespace shop "), "{object}");
+        let is_route_of_server = manifest.contains("parentRefs: [{group: policy.linkerd.io, kind: Server");
+        assert_eq!(commands.contains("--for all"), is_route_of_server, "{object}");
         assert_eq!(code, ExitCode::from(1));
     }
 }

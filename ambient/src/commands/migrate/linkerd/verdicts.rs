@@ -43,6 +43,8 @@ pub(super) struct Report<'d> {
     pub(super) workloads: Vec<Workload<'d>>,
     /// The namespaces that need a waypoint.
     pub(super) waypoints: BTreeSet<String>,
+    /// The namespaces in which a Server has routes. Those also decide the calls to a pod's own address.
+    pub(super) with_server_routes: BTreeSet<&'d str>,
 }
 
 pub(super) fn collect<'d>(
@@ -126,7 +128,13 @@ pub(super) fn collect<'d>(
         findings.insert(Finding::new(Verdict::Works, workload.document, "", message));
     }
 
+    let server_routes = subjects.iter().filter(|document| {
+        parents(document)
+            .iter()
+            .any(|parent| parent.kind == "Server")
+    });
     Report {
+        with_server_routes: server_routes.map(|route| route.namespace()).collect(),
         findings: findings.into_iter().collect(),
         workloads,
         waypoints,
