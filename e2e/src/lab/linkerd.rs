@@ -26,26 +26,33 @@ pub enum LinkerdSupport {
     On,
 }
 
-/// A trust anchor and an issuer, in PEM.
+/// A trust anchor and two issuers, in PEM.
 pub(super) struct Installation {
     anchor: String,
-    issuer: String,
-    issuer_key: String,
+    /// The data of the issuer's Secret.
+    issuer: Value,
+    /// The same for a Secret that can replace it.
+    next_issuer: Value,
 }
 
 impl Installation {
     pub(super) fn generate() -> Result<Self> {
         let key = || KeyPair::generate().context("cannot generate a key");
-        let (anchor_key, issuer_key) = (key()?, key()?);
+        let anchor_key = key()?;
         let anchor = ca::params("root.linkerd.cluster.local", ca::DEFAULT_LIFETIME);
         let mut issuer = ca::params("identity.linkerd.cluster.local", ca::DEFAULT_LIFETIME);
         issuer.is_ca = IsCa::Ca(BasicConstraints::Constrained(0));
         issuer.not_after = anchor.not_after;
         let signer = Issuer::from_params(&anchor, &anchor_key);
+        let issue = |key: KeyPair| {
+            anyhow::Ok(
+                json!({"crt.pem": issuer.signed_by(&key, &signer)?.pem(), "key.pem": sec1_pem(&key)}),
+            )
+        };
         Ok(Self {
             anchor: anchor.self_signed(&anchor_key)?.pem(),
-            issuer: issuer.signed_by(&issuer_key, &signer)?.pem(),
-            issuer_key: sec1_pem(&issuer_key),
+            issuer: issue(key()?)?,
+            next_issuer: issue(key()?)?,
         })
     }
 
@@ -60,8 +67,9 @@ impl Installation {
             }),
             json!({
                 "apiVersion": "v1", "kind": "Secret", "metadata": metadata("linkerd-identity-issuer"),
-                "stringData": {"crt.pem": self.issuer, "key.pem": self.issuer_key},
+                "stringData": self.issuer,
             }),
+            json!({"apiVersion": "v1", "kind": "Secret", "metadata": metadata("next-issuer"), "stringData": self.next_issuer}),
         ];
         for mut service in deploy::linkerd_objects()? {
             if service["kind"] != "Service" {

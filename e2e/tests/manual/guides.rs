@@ -191,7 +191,22 @@ fn the_commands_for_two_networks_work() -> Result<()> {
 #[test]
 fn the_commands_for_linkerd_work() -> Result<()> {
     let shared = SharedLab::with_api_server("manual-linkerd", E2E).with_linkerd();
-    run_page(shared.lab(), LINKERD, |_| Ok(()))
+    run_page(shared.lab(), LINKERD, |_| Ok(()))?;
+
+    // Linkerd's guides to a rotation wait for this event.
+    let terminal = Terminal::open(shared.lab())?;
+    let events = || {
+        terminal.run("kubectl get events -n linkerd --field-selector reason=IssuerUpdated -o name")
+    };
+    ensure!(events()?.trim().is_empty(), "the first issuer has an event");
+    terminal.run(r#"kubectl patch -n linkerd secret linkerd-identity-issuer --patch "$(kubectl get -n linkerd secret next-issuer -o json | jq '{data}')""#)?;
+    eventually("the new issuer has its event", HANG_TIMEOUT, || {
+        ensure!(
+            events()?.contains("event/linkerd-identity."),
+            "there is none"
+        );
+        Ok(())
+    })
 }
 
 #[test]
