@@ -207,16 +207,6 @@ fn values_are_read_where_the_chart_of_cilium_has_them() -> Result<()> {
             json!({"LIMIT_IPAM_API_QPS": "8", "CLUSTER_NAME": "east"}),
         ),
         (
-            "eni.enabled=true,ipam.mode=cluster-pool",
-            AGENT,
-            json!({"IPAM": "eni"}),
-        ),
-        (
-            "ipam.mode=multi-pool,operator.rollOutPods=true,rollOutCiliumPods=false",
-            AGENT,
-            json!({"IPAM": "multi-pool"}),
-        ),
-        (
             "nodeIPAM.enabled=true,defaultLBServiceIPAM=nodeipam,enableLBIPAM=false",
             OPERATOR,
             json!({"ENABLE_NODE_IPAM": "true", "DEFAULT_LB_SERVICE_IPAM": "nodeipam", "ENABLE_LB_IPAM": "false"}),
@@ -231,6 +221,46 @@ fn values_are_read_where_the_chart_of_cilium_has_them() -> Result<()> {
         for (name, value) in expected.as_object().into_iter().flatten() {
             assert_eq!(found[name], *value, "{values}: {name}");
         }
+    }
+    Ok(())
+}
+
+#[test]
+fn the_values_of_ciliums_ipam_labs_select_their_mode() -> Result<()> {
+    let pools = "ipam.operator.autoCreateCiliumPodIPPools";
+    let exhaustion = "ipam.mode=cluster-pool,ipam.operator.clusterPoolIPv4PodCIDRList={10.244.0.0/16},ipam.operator.clusterPoolIPv4MaskSize=28";
+    let selection = format!(
+        "ipam.mode=multi-pool,ipam.multiPoolPreAllocation=default=8\\,mars=4,kubeProxyReplacement=true,bpf.masquerade=true,\
+         {pools}.default.ipv4.cidrs={{10.10.0.0/16}},{pools}.default.ipv4.maskSize=27,\
+         {pools}.mars.ipv4.cidrs={{10.20.0.0/16}},{pools}.mars.ipv4.maskSize=27"
+    );
+    let migration = format!(
+        "ipam.mode=multi-pool,{pools}.default.ipv4.cidrs={{10.0.0.0/8}},{pools}.default.ipv4.maskSize=24,\
+         extraConfig.enable-cluster-pool-to-multi-pool-migration=true,operator.rollOutPods=true,rollOutCiliumPods=false"
+    );
+    let prefixes = "eni.enabled=true,eni.awsEnablePrefixDelegation=true,eni.awsReleaseExcessIPs=true,\
+        eni.iamRole=arn:aws:iam::123456789012:role/cilium-operator,eni.eniTags.team=platform,eni.gcInterval=5m,\
+        eni.nodeSpec.firstInterfaceIndex=1,eni.nodeSpec.subnetTags={pod-subnet=true},eni.nodeSpec.securityGroupTags={cilium-pod-sg=true},\
+        eni.nodeSpec.excludeInterfaceTags={no-cilium=true},eni.nodeSpec.deleteOnTermination=true,ipam.nodeSpec.ipamMinAllocate=16,\
+        ipam.nodeSpec.ipamPreAllocate=8,ipam.operator.externalAPILimitQPS=8,ipam.operator.externalAPILimitBurstSize=40";
+
+    for (values, mode) in [
+        (&[exhaustion][..], "cluster-pool"),
+        (&[&*selection], "multi-pool"),
+        (&[exhaustion, &migration], "multi-pool"),
+        (
+            &[
+                exhaustion,
+                "l2announcements.enabled=true,kubeProxyReplacement=true",
+            ],
+            "cluster-pool",
+        ),
+        (&[prefixes], "eni"),
+        (&["ipam.mode=cluster-pool", prefixes], "eni"),
+        (&[exhaustion, "nodeIPAM.enabled=true"], "cluster-pool"),
+    ] {
+        let objects = helm(values)?;
+        assert_eq!(variables(&objects, AGENT)["IPAM"], mode, "{values:?}");
     }
     Ok(())
 }
