@@ -187,7 +187,11 @@ impl DownstreamConnection {
     #[cold]
     fn is_available(&self, route_namespace: &str, backend: &l7_rules::route::Destination) -> bool {
         let (proxy, xds) = (&self.proxy, self.proxy.state.read());
-        let Ok(service) = crate::tcp::backend_service(&xds, backend) else {
+        let Some(service) = xds
+            .mesh
+            .service(&backend.namespace, &backend.hostname)
+            .cloned()
+        else {
             return false;
         };
         let destination = Destination::Routed {

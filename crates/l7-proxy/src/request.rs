@@ -285,7 +285,13 @@ impl<'c> RequestContext<'c> {
                 .as_ref()
                 .is_some_and(|limit| limit.shared.is_some())
         {
-            Box::pin(self.ask_rate_limit_server(&policies, rule, &request.head.headers)).await?;
+            Box::pin(filter::ask_rate_limit_server(
+                self,
+                &policies,
+                rule,
+                &request.head.headers,
+            ))
+            .await?;
         }
         if let Some(action) = action
             .as_ref()

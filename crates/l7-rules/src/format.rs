@@ -43,7 +43,13 @@ const GRPC_STATUSES: [&str; 17] = [
 
 /// A compiled format string.
 #[derive(Debug)]
-pub(crate) struct Format(Box<[Part]>);
+pub struct Format(Box<[Part]>);
+
+/// A request whose attributes the formats of headers read.
+pub trait Variables: std::fmt::Debug + Sync {
+    /// `None` if the header is omitted.
+    fn header_value(&self, format: &Format) -> Option<HeaderValue>;
+}
 
 #[derive(Debug)]
 enum Part {

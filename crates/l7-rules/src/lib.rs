@@ -26,7 +26,7 @@ pub mod authz;
 pub mod balance;
 pub mod cluster;
 pub mod detect;
-mod format;
+pub mod format;
 pub mod gateway;
 pub mod gateway_policy;
 mod pattern;

@@ -9,7 +9,6 @@ use http::uri::PathAndQuery;
 use http::{Method, StatusCode, response};
 use prost::Message;
 
-use crate::authz::ext_authz::CheckError;
 use crate::validate::path;
 
 const GRPC: HeaderValue = HeaderValue::from_static("application/grpc");
@@ -28,6 +27,23 @@ pub struct ProviderService {
     pub port: u16,
     /// Timeout of one call, including the response.
     pub timeout: Duration,
+}
+
+/// Why a check produced no decision.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+pub enum CheckError {
+    #[error("it returned status {0}")]
+    Status(u16),
+    #[error("it returned gRPC status {code}: {message}")]
+    Grpc { code: String, message: String },
+    #[error("malformed response: {0}")]
+    Malformed(&'static str),
+    #[error("it requested an invalid change of header {0:?}")]
+    Header(String),
+    #[error("it requested a query parameter change, which is not supported")]
+    Query,
+    #[error("cannot build the check request: {0}")]
+    Encode(&'static str),
 }
 
 /// The HTTP request that is sent to a provider.

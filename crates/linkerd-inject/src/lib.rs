@@ -13,6 +13,7 @@
 
 mod annotations;
 mod decision;
+mod duration;
 mod injector;
 mod labels;
 mod pod;

@@ -136,7 +136,7 @@ impl Values {
     /// `None` unless it is a positive duration.
     pub(crate) fn duration(&self, path: &str) -> Option<Duration> {
         let duration =
-            Duration::try_from_secs_f64(crate::annotations::seconds(&self.text(path))?).ok();
+            Duration::try_from_secs_f64(crate::duration::seconds(&self.text(path))?).ok();
         duration.filter(|duration| !duration.is_zero() && *duration <= MAX_DURATION)
     }
 

@@ -106,14 +106,12 @@ impl OpenedCa {
             resolver: Arc::clone(resolver),
             names: config.ca.serving_names.clone(),
             ready,
-            linkerd: state
-                .linkerd
-                .as_ref()
-                .map(|support| linkerd::issuer::Issuer {
-                    installed: support.installed.clone(),
-                    client: cluster.client(),
-                }),
+            new_signers: tokio::sync::watch::Sender::new(()),
         };
+        if let Some(support) = &state.linkerd {
+            let (ca, new_signers) = (Arc::clone(&context.ca), reconciler.new_signers.subscribe());
+            linkerd::issuer::start(ca, support.installed.clone(), new_signers, cluster.client());
+        }
         (MeshCa::Own(context), Some(reconciler))
     }
 }

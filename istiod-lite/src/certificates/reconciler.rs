@@ -75,7 +75,8 @@ pub(crate) struct CaReconciler {
     pub resolver: Arc<ServingCertResolver>,
     pub names: Vec<ServingName>,
     pub ready: ReadyHandle,
-    pub linkerd: Option<crate::linkerd::issuer::Issuer>,
+    /// Fires when another certificate starts to sign.
+    pub new_signers: tokio::sync::watch::Sender<()>,
 }
 
 impl CaReconciler {
@@ -105,8 +106,8 @@ impl CaReconciler {
                 crl_unpublished = crl_unpublished && !self.publish_crl();
 
                 let changes = self.advance();
-                if let Some(linkerd) = self.linkerd.as_ref().filter(|_| changes.signer) {
-                    linkerd.record_update();
+                if changes.signer {
+                    self.new_signers.send_replace(());
                 }
                 // Retry until it succeeds: the disk may be full temporarily.
                 unpublished |= changes.roots;
@@ -118,8 +119,7 @@ impl CaReconciler {
 
     fn advance(&self) -> ca::CaChanges {
         let index = self.context.index.read();
-        if let Some(linkerd) = &self.linkerd {
-            linkerd.configure(&self.context.ca);
+        if self.context.ca.linkerd().is_some() {
             self.context
                 .ca
                 .observe_sidecars(index.sidecar_trust_roots());

@@ -1,6 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! What the CA does as Linkerd's identity controller would: it follows the configured validity, and reports a new issuer.
 
+use std::sync::Arc;
+
 use ca::ReloadableCa;
 use ca::signing::Validity;
 use cluster::Client;
@@ -11,36 +13,41 @@ use tokio::sync::watch;
 
 use super::values::Installed;
 
-#[derive(Debug)]
-pub(crate) struct Issuer {
-    pub(crate) installed: watch::Receiver<Installed>,
-    /// `None` without an API server.
-    pub(crate) client: Option<Client>,
-}
-
-impl Issuer {
-    pub(crate) fn configure(&self, ca: &ReloadableCa) {
-        let validity = self.installed.borrow().values.certificate_validity();
-        ca.set_linkerd_validity(validity.map(|(lifetime, clock_skew)| Validity {
-            lifetime,
-            clock_skew,
-        }));
-    }
-
-    /// Records the event that Linkerd's guides to issuer rotation wait for.
-    pub(crate) fn record_update(&self) {
-        let Some(client) = self.client.clone() else {
-            return;
-        };
-        let namespace = self.installed.borrow().settings.namespace.clone();
-        ops::task::spawn("IssuerUpdated event", async move {
-            if let Err(error) = create_event(&client, namespace).await {
-                tracing::warn!(%error, "cannot record the event IssuerUpdated");
+/// Applies the values at once, and then in the background. `new_signers` fires when the CA starts to sign with another issuer.
+pub(crate) fn start(
+    ca: Arc<ReloadableCa>,
+    mut installed: watch::Receiver<Installed>,
+    mut new_signers: watch::Receiver<()>,
+    client: Option<Client>,
+) {
+    configure(&ca, &installed.borrow());
+    let namespace = installed.borrow().settings.namespace.clone();
+    ops::task::spawn("Linkerd's issuer", async move {
+        loop {
+            tokio::select! {
+                Ok(()) = installed.changed() => configure(&ca, &installed.borrow()),
+                Ok(()) = new_signers.changed() => {
+                    if let Some(client) = &client
+                        && let Err(error) = create_event(client, namespace.clone()).await
+                    {
+                        tracing::warn!(%error, "cannot record the event IssuerUpdated");
+                    }
+                }
+                else => return,
             }
-        });
-    }
+        }
+    });
 }
 
+fn configure(ca: &ReloadableCa, installed: &Installed) {
+    let validity = installed.values.certificate_validity();
+    ca.set_linkerd_validity(validity.map(|(lifetime, clock_skew)| Validity {
+        lifetime,
+        clock_skew,
+    }));
+}
+
+/// Linkerd's guides to issuer rotation wait for this event.
 async fn create_event(client: &Client, namespace: String) -> anyhow::Result<()> {
     let request = http::Request::post(format!("/api/v1/namespaces/{namespace}/events"));
     let now = Some(Time(Timestamp::now()));

@@ -21,11 +21,11 @@ use ::http::{StatusCode, request, response};
 use bytes::Bytes;
 use proto::waypoint as wire;
 
-pub use self::check_result::{CheckError, CheckResult, DeniedResponse, HeaderMutations};
+pub use self::check_result::{CheckResult, DeniedResponse, HeaderMutations};
 use self::http::HttpCheckConfig;
-pub use crate::provider::CheckCall;
+use crate::format::Variables;
 use crate::provider::ProviderService;
-use crate::route::RouteRequest;
+pub use crate::provider::{CheckCall, CheckError};
 
 /// Maximum bytes read from the body of an authorizer's response.
 pub const MAX_RESPONSE_BYTES: usize = 1 << 20;
@@ -91,7 +91,7 @@ pub struct CheckInput<'r> {
     pub destination: CheckPeer<'r>,
     pub time: SystemTime,
     /// The same request, for the variables in added headers.
-    pub variables: Option<&'r RouteRequest<'r>>,
+    pub variables: Option<&'r dyn Variables>,
 }
 
 /// The part of a request body that is included in a check.

@@ -18,8 +18,7 @@ use proto::waypoint as wire;
 use spiffe::SpiffeId;
 
 use super::{RateLimit, RateLimitStatus};
-use crate::authz::ext_authz::CheckError;
-use crate::provider::{self, CheckCall, ProviderService};
+use crate::provider::{self, CheckCall, CheckError, ProviderService};
 
 const METHOD: &str = "/envoy.service.ratelimit.v3.RateLimitService/ShouldRateLimit";
 

@@ -10,7 +10,7 @@ use http::HeaderValue;
 
 use super::{PseudoHeader, RouteRequest};
 use crate::attributes::{Connection, Progress, Stream};
-use crate::format::Format;
+use crate::format::{Format, Variables};
 
 /// What variables know of a request besides its head.
 #[derive(Clone, Copy)]
@@ -51,9 +51,9 @@ impl fmt::Debug for DownstreamInfo<'_> {
     }
 }
 
-impl RouteRequest<'_> {
-    /// `None` if the header is omitted, as it is for a request without a connection.
-    pub(crate) fn header_value(&self, format: &Format) -> Option<HeaderValue> {
+impl Variables for RouteRequest<'_> {
+    /// A request without a connection has no values.
+    fn header_value(&self, format: &Format) -> Option<HeaderValue> {
         let downstream = self.downstream?;
         let path = PseudoHeader::Path.value(self);
         let request_id = self.headers.get("x-request-id");

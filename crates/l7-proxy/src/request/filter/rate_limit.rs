@@ -35,7 +35,7 @@ impl Filter for RateLimitFilter {
         let status = proxy
             .rate_limits
             .take(limit, peer.identity.as_ref(), headers);
-        ctx.apply_status(rule, limit, status)
+        apply_status(ctx, rule, limit, status)
     }
 
     fn on_upstream_response(&self, state: &FilterState, headers: &mut HeaderMap) {
@@ -45,86 +45,90 @@ impl Filter for RateLimitFilter {
     }
 }
 
-impl RequestContext<'_> {
-    fn apply_status(
-        &mut self,
-        rule: &Rule,
-        limit: &RateLimit,
-        status: RateLimitStatus,
-    ) -> Result<(), LocalReply> {
-        if status.retry_after.is_none() {
-            self.filters.rate_limit = Some(status);
-            return Ok(());
-        }
-        self.record.set_route(Arc::clone(&rule.text));
-        self.downstream
-            .proxy
-            .recorder
-            .count_rate_limited(&limit.route);
-        let failure = Failure::RateLimited(Arc::clone(&limit.route));
-        Err(LocalReply::rate_limited(&failure, status))
+fn apply_status(
+    ctx: &mut RequestContext<'_>,
+    rule: &Rule,
+    limit: &RateLimit,
+    status: RateLimitStatus,
+) -> Result<(), LocalReply> {
+    if status.retry_after.is_none() {
+        ctx.filters.rate_limit = Some(status);
+        return Ok(());
+    }
+    ctx.record.set_route(Arc::clone(&rule.text));
+    ctx.downstream
+        .proxy
+        .recorder
+        .count_rate_limited(&limit.route);
+    let failure = Failure::RateLimited(Arc::clone(&limit.route));
+    Err(LocalReply::rate_limited(&failure, status))
+}
+
+/// Counts a request that this process has allowed at the server that its limit names.
+pub(in crate::request) async fn ask_rate_limit_server(
+    ctx: &mut RequestContext<'_>,
+    policies: &EffectivePolicies,
+    rule: &Rule,
+    headers: &HeaderMap,
+) -> Result<(), LocalReply> {
+    let Some(
+        limit @ RateLimit {
+            shared: Some(shared),
+            ..
+        },
+    ) = rule.limit.as_deref()
+    else {
+        return Ok(());
+    };
+    let proxy = &ctx.downstream.proxy;
+    let mut servers = policies.settings.rate_limit_servers.iter();
+    let Some(server) = servers.find(|server| server.name == shared.server) else {
+        return Err(server_failed(
+            ctx,
+            rule,
+            &shared.server,
+            "the mesh has no such usable provider",
+        ));
+    };
+    if let Some(simulation) = &proxy.simulation {
+        simulation.skip(format_args!("the rate limit server {}", server.name));
+        return Ok(());
     }
 
-    /// Counts a request that this process has allowed at the server that its limit names.
-    pub(in crate::request) async fn ask_rate_limit_server(
-        &mut self,
-        policies: &EffectivePolicies,
-        rule: &Rule,
-        headers: &HeaderMap,
-    ) -> Result<(), LocalReply> {
-        let Some(
-            limit @ RateLimit {
-                shared: Some(shared),
-                ..
-            },
-        ) = rule.limit.as_deref()
-        else {
-            return Ok(());
-        };
-        let proxy = &self.downstream.proxy;
-        let mut servers = policies.settings.rate_limit_servers.iter();
-        let Some(server) = servers.find(|server| server.name == shared.server) else {
-            return Err(self.server_failed(
-                rule,
-                &shared.server,
-                "the mesh has no such usable provider",
-            ));
-        };
-        if let Some(simulation) = &proxy.simulation {
-            simulation.skip(format_args!("the rate limit server {}", server.name));
-            return Ok(());
+    let count = |result| proxy.recorder.count_rate_limit_check(&server.name, result);
+    match ask(ctx.downstream, server, limit, headers).await {
+        Ok(status) => {
+            count(
+                status
+                    .retry_after
+                    .map_or(ProviderResult::Allowed, |_| ProviderResult::Denied),
+            );
+            apply_status(ctx, rule, limit, status)
         }
-
-        let count = |result| proxy.recorder.count_rate_limit_check(&server.name, result);
-        match ask(self.downstream, server, limit, headers).await {
-            Ok(status) => {
-                count(
-                    status
-                        .retry_after
-                        .map_or(ProviderResult::Allowed, |_| ProviderResult::Denied),
-                );
-                self.apply_status(rule, limit, status)
-            }
-            Err(reason) if server.fail_open => {
-                count(ProviderResult::FailedOpen);
-                tracing::warn!(server = &*server.name, %reason, "rate limit check failed, only this pod's limit applies (fail open)");
-                Ok(())
-            }
-            Err(reason) => {
-                count(ProviderResult::Error);
-                Err(self.server_failed(rule, &server.name, reason))
-            }
+        Err(reason) if server.fail_open => {
+            count(ProviderResult::FailedOpen);
+            tracing::warn!(server = &*server.name, %reason, "rate limit check failed, only this pod's limit applies (fail open)");
+            Ok(())
+        }
+        Err(reason) => {
+            count(ProviderResult::Error);
+            Err(server_failed(ctx, rule, &server.name, reason))
         }
     }
+}
 
-    fn server_failed(&mut self, rule: &Rule, server: &str, reason: impl Display) -> LocalReply {
-        self.record.set_route(Arc::clone(&rule.text));
-        LocalReply::new(
-            StatusCode::INTERNAL_SERVER_ERROR,
-            Flag::RateLimitServiceError,
-            format!("rate limit server {server:?}: {reason}"),
-        )
-    }
+fn server_failed(
+    ctx: &mut RequestContext<'_>,
+    rule: &Rule,
+    server: &str,
+    reason: impl Display,
+) -> LocalReply {
+    ctx.record.set_route(Arc::clone(&rule.text));
+    LocalReply::new(
+        StatusCode::INTERNAL_SERVER_ERROR,
+        Flag::RateLimitServiceError,
+        format!("rate limit server {server:?}: {reason}"),
+    )
 }
 
 async fn ask(

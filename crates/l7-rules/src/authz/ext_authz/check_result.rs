@@ -6,6 +6,7 @@ use http::StatusCode;
 use http::header::{HeaderMap, HeaderName, HeaderValue};
 
 use super::is_reserved_header;
+use crate::provider::CheckError;
 use crate::validate;
 
 /// An authorizer's decision.
@@ -48,23 +49,6 @@ pub(super) enum AppendAction {
     Append,
     IfAbsent,
     IfPresent,
-}
-
-/// Why a check produced no decision.
-#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
-pub enum CheckError {
-    #[error("it returned status {0}")]
-    Status(u16),
-    #[error("it returned gRPC status {code}: {message}")]
-    Grpc { code: String, message: String },
-    #[error("malformed response: {0}")]
-    Malformed(&'static str),
-    #[error("it requested an invalid change of header {0:?}")]
-    Header(String),
-    #[error("it requested a query parameter change, which is not supported")]
-    Query,
-    #[error("cannot build the check request: {0}")]
-    Encode(&'static str),
 }
 
 impl HeaderMutations {

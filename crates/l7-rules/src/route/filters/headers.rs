@@ -10,7 +10,7 @@ use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use proto::waypoint::header_template::part::Kind;
 use proto::waypoint::header_template::{Part, Variable};
 
-use crate::format::Format;
+use crate::format::{Format, Variables as _};
 use crate::route::RouteRequest;
 use crate::validate;
 
