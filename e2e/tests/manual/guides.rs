@@ -56,7 +56,8 @@ const TWO_NETWORKS: &str = "guides/multi-network.md";
 const LINKERD: &str = "guides/migrating-from-linkerd.md";
 const IPAM: &str = "guides/ipam.md";
 /// Guides that another suite runs, with its file.
-const RUN_ELSEWHERE: [(&str, &str); 2] = [
+const RUN_ELSEWHERE: [(&str, &str); 3] = [
+    ("guides/integrations.md", "e2e/kubelet/ecosystem/tools"),
     ("guides/migrating-from-istio.md", "e2e/tests/istio/mod.rs"),
     ("guides/oauth2-proxy.md", "e2e/ingress/oauth2-proxy.sh"),
 ];
