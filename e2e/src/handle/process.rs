@@ -100,7 +100,11 @@ impl LabProcess {
         let zombie = stat
             .rsplit_once(')')
             .is_some_and(|(_, rest)| rest.trim_start().starts_with(['Z', 'X']));
-        process_start_time(self.pid) == Some(self.started) && !zombie
+
+        // The main thread can be a zombie while other threads still hold the process's sockets.
+        let threads = std::fs::read_dir(format!("/proc/{}/task", self.pid));
+        let has_exited = zombie && threads.map_or(0, Iterator::count) <= 1;
+        process_start_time(self.pid) == Some(self.started) && !has_exited
     }
 
     pub fn signal(&self, signal: Signal) -> Result<()> {
