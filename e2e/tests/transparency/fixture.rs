@@ -2,7 +2,7 @@
 //! Fixture: the lab, its three namespaces, and sockets in its pods and hosts.
 
 use std::io::{self, Read as _, Write as _};
-use std::net::{IpAddr, SocketAddr, TcpListener, TcpStream};
+use std::net::{IpAddr, Shutdown, SocketAddr, TcpListener, TcpStream};
 use std::sync::LazyLock;
 use std::time::Duration;
 
@@ -206,6 +206,24 @@ pub(super) fn wait_for_hold(lab: &Lab, node: Node, pod: &str, is_held: bool) {
     .unwrap();
 }
 
+/// A listener whose port is free as soon as it is dropped.
+pub(super) struct Listener(TcpListener);
+
+impl std::ops::Deref for Listener {
+    type Target = TcpListener;
+
+    fn deref(&self) -> &TcpListener {
+        &self.0
+    }
+}
+
+impl Drop for Listener {
+    fn drop(&mut self) {
+        // Closing is not enough: a child that another test has forked keeps a copy of the socket until its `exec`.
+        let _not_listening = SockRef::from(&self.0).shutdown(Shutdown::Read);
+    }
+}
+
 /// The network namespace of a pod, or of one of the lab's hosts.
 pub(super) struct Host(pub Netns);
 
@@ -233,13 +251,13 @@ impl Host {
     }
 
     /// Listens on all addresses. Accepted sockets inherit its timeouts.
-    pub(super) fn listen(&self, port: u16) -> TcpListener {
+    pub(super) fn listen(&self, port: u16) -> Listener {
         let address = SocketAddr::from(([0_u16; 8], port));
         let socket = self.socket(address, Type::STREAM);
         socket.set_reuse_address(true).unwrap();
         socket.bind(&address.into()).unwrap();
         socket.listen(128).unwrap();
-        socket.into()
+        Listener(socket.into())
     }
 
     pub(super) fn connect(&self, to: SocketAddr) -> io::Result<TcpStream> {

@@ -9,11 +9,11 @@ use std::time::Duration;
 use anyhow::ensure;
 use e2e::handle::{HANG_TIMEOUT, Lab, SharedLab, eventually};
 use e2e::topology::{Node, external};
-use socket2::{SockFilter, Socket, Type};
+use socket2::{SockFilter, SockRef, Socket, Type};
 
 use super::fixture::{
-    Host, Mode, USE_WAYPOINT, lab, namespace, pod, service, wait_for_hold, wait_for_service,
-    wait_for_waypoint, wait_until_known,
+    Host, Listener, Mode, USE_WAYPOINT, lab, namespace, pod, service, wait_for_hold,
+    wait_for_service, wait_for_waypoint, wait_until_known,
 };
 
 const HOLDING: &str = "istio.io/dataplane-mode: ambient, culvert.io/hold-syn: enabled";
@@ -27,9 +27,9 @@ fn deafen(socket: &Socket) {
 }
 
 /// A listener of `external` that answers no SYN.
-fn black_hole(lab: &Lab, port: u16) -> (Socket, SocketAddr) {
-    let listener = Socket::from(Host::of(lab, "external").listen(port));
-    deafen(&listener);
+fn black_hole(lab: &Lab, port: u16) -> (Listener, SocketAddr) {
+    let listener = Host::of(lab, "external").listen(port);
+    deafen(&SockRef::from(&*listener));
     (listener, (external().v4, port).into())
 }
 
@@ -63,7 +63,7 @@ fn a_silent_host_leaves_the_timeout_to_the_client() {
 
     // A host that comes back is reached by the same `connect()`.
     let patient = start_connecting(&client, address);
-    listener.detach_filter().unwrap();
+    SockRef::from(&*listener).detach_filter().unwrap();
     eventually("the client is connected", HANG_TIMEOUT, || {
         Ok(patient.peer_addr()?)
     })

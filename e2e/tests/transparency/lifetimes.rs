@@ -55,7 +55,7 @@ fn open_from(job: &str, server: &str, to: SocketAddr) -> (TcpStream, TcpStream) 
     lab().apply(&pod(job, Node::A, "")).unwrap();
     wait_until_known(lab(), job, "HBONE");
     let listener = Host::of(lab(), server).listen(to.port());
-    SockRef::from(&listener)
+    SockRef::from(&*listener)
         .set_recv_buffer_size(16 << 10)
         .unwrap();
 
