@@ -234,7 +234,8 @@ impl ConnectRequest {
             forwarded: first_value(headers, &FORWARDED).and_then(Forwarded::parse),
             traceparent: first_value(headers, &TRACEPARENT).and_then(TraceParent::parse),
             network: first_value(headers, &FORWARDED_NETWORK).map(str::to_owned),
-            caller: single_value(headers, &CALLER).and_then(|caller| caller.parse().ok()),
+            caller: single_value(headers, &CALLER)
+                .and_then(|caller| SpiffeId::parse_any(caller).ok()),
             caller_address: single_value(headers, &CALLER_ADDRESS)
                 .and_then(|address| address.parse().ok()),
             enforced: single_value(headers, &ENFORCED).and_then(|digest| digest.parse().ok()),

@@ -431,19 +431,27 @@ pub(crate) fn csr(identity: &SpiffeId, key: &rcgen::KeyPair) -> Result<String, r
 /// The certificate's only `spiffe://` URI SAN. Returns `None` if there are several, since two verifiers could otherwise
 /// pick different identities (X.509-SVID §2).
 pub(crate) fn sole_spiffe_id(certificate: &X509Certificate<'_>) -> Option<SpiffeId> {
+    sole_spiffe_uri(certificate)?.parse().ok()
+}
+
+fn sole_spiffe_uri<'a>(certificate: &'a X509Certificate<'_>) -> Option<&'a str> {
     let mut ids = uri_sans(certificate).filter(|uri| uri.starts_with("spiffe://"));
-    match (ids.next(), ids.next()) {
-        (Some(only), None) => only.parse().ok(),
-        _ => None,
-    }
+    ids.next().filter(|_| ids.next().is_none())
 }
 
 /// The identity in Linkerd's mutual TLS: that of the only DNS SAN, or the only SPIFFE ID. If the certificate has both
-/// they must agree, since a sidecar would take the first.
+/// they must agree, since a sidecar would take the first. A machine's SPIFFE ID names no service account, and may come
+/// with any DNS names but those of service accounts.
 pub(crate) fn linkerd_id(
     certificate: &X509Certificate<'_>,
     domain: &LinkerdDomain,
 ) -> Option<SpiffeId> {
+    let any = sole_spiffe_uri(certificate).and_then(|uri| SpiffeId::parse_any(uri).ok());
+    if let Some(machine) = any.filter(|id| !id.is_account()) {
+        let names_account = dns_sans(certificate).any(|name| domain.id(name).is_some());
+        return (!names_account).then_some(machine);
+    }
+
     let mut names = dns_sans(certificate);
     let id = match (names.next(), names.next()) {
         (None, _) => return sole_spiffe_id(certificate),

@@ -358,7 +358,8 @@ impl ClientCertVerifier for ClientVerifier {
         })?;
         let remote = REMOTE_TRUST_DOMAINS.get();
         let is_linked = remote.is_some_and(|remote| remote.contains(found.trust_domain()));
-        if found.trust_domain() != domain && !is_linked {
+        // Like Linkerd, its TLS accepts a machine of any trust domain. Only its whole ID can match a policy.
+        if found.is_account() && found.trust_domain() != domain && !is_linked {
             return Err(to_rustls_error(PeerIdentityError::WrongTrustDomain {
                 expected: domain.to_string(),
                 found,

@@ -28,8 +28,9 @@ pub enum Client {
 impl Client {
     /// `chain` is empty, or the handshake has verified it.
     pub fn of(chain: &[CertificateDer<'_>], ip: IpAddr, domain: &LinkerdDomain) -> Self {
-        let account = peer_identity(chain, domain).map(Self::Account);
+        let account = peer_identity(chain, domain).filter(SpiffeId::is_account);
         account
+            .map(Self::Account)
             .or_else(|| peer_name(chain).map(Self::External))
             .unwrap_or(Self::Address(ip))
     }

@@ -67,7 +67,7 @@ impl<'a> Client<'a> {
             return Err(no_certificate("its certificate has no Linkerd name".into()));
         };
         let expected = match &sidecar.uri_identity {
-            Some(uri) => uri.parse().ok(),
+            Some(uri) => SpiffeId::parse_any(uri).ok(),
             None => own.domain.id(&sidecar.server_name),
         };
         let server_name = ServerName::try_from(sidecar.server_name.clone()).ok();
@@ -79,7 +79,7 @@ impl<'a> Client<'a> {
             return Err(OpenError::PeerIdentity {
                 address: destination,
                 expected: Arc::default(),
-                reason: format!("its identity {name:?} names no service account of this mesh")
+                reason: format!("its identity {name:?} is neither a SPIFFE ID nor a service account of this mesh")
                     .into(),
             });
         };

@@ -6,7 +6,8 @@
 //! Linkerd's DNS-form name; it does not depend on certificates or Kubernetes.
 //!
 //! Parsing is strict, since an identity that two components parse differently is a vulnerability: exactly these five
-//! parts, each non-empty, with only the characters that SPIFFE and Kubernetes permit, and 2,048 bytes at most.
+//! parts, each non-empty, with only the characters that SPIFFE and Kubernetes permit, and 2,048 bytes at most. Only a
+//! peer in Linkerd's TLS may have another path, which [`SpiffeId::parse_any`] accepts.
 
 mod linkerd;
 mod remote;
@@ -116,6 +117,7 @@ impl fmt::Debug for TrustDomain {
 pub struct SpiffeId {
     uri: Arc<str>,
     trust_domain_end: u16,
+    /// Zero unless it is the identity of a service account.
     namespace_end: u16,
 }
 
@@ -146,6 +148,36 @@ impl SpiffeId {
         })
     }
 
+    /// Also accepts an ID that names no service account, such as one that SPIRE gives a machine. A path under `/ns/` must
+    /// still be a service account's, so that no other ID matches a policy's prefix for a namespace.
+    ///
+    /// # Errors
+    /// It is not a valid SPIFFE ID with a path.
+    pub fn parse_any(uri: &str) -> Result<Self, SpiffeError> {
+        let parts = uri
+            .strip_prefix(SCHEME)
+            .and_then(|rest| rest.split_once('/'));
+        let parts = parts.filter(|(_, path)| !path.starts_with("ns/") && uri.len() <= MAX_LEN);
+        let Some((domain, path)) = parts else {
+            return uri.parse();
+        };
+
+        domain.parse::<TrustDomain>()?;
+        for segment in path.split('/') {
+            check_path_segment("path segment", segment)?;
+        }
+        Ok(Self {
+            uri: uri.into(),
+            trust_domain_end: offset(SCHEME.len() + domain.len()),
+            namespace_end: 0,
+        })
+    }
+
+    /// Whether it names a namespace and a service account.
+    pub fn is_account(&self) -> bool {
+        self.namespace_end != 0
+    }
+
     /// The whole URI.
     pub fn as_str(&self) -> &str {
         &self.uri
@@ -161,14 +193,20 @@ impl SpiffeId {
         &self.uri[SCHEME.len()..self.trust_domain_end.into()]
     }
 
-    /// The Kubernetes namespace.
+    /// The Kubernetes namespace, or empty.
     pub fn namespace(&self) -> &str {
+        if !self.is_account() {
+            return "";
+        }
         let start = usize::from(self.trust_domain_end) + NAMESPACE_PREFIX.len();
         &self.uri[start..self.namespace_end.into()]
     }
 
-    /// The Kubernetes service account.
+    /// The Kubernetes service account, or empty.
     pub fn service_account(&self) -> &str {
+        if !self.is_account() {
+            return "";
+        }
         &self.uri[usize::from(self.namespace_end) + ACCOUNT_PREFIX.len()..]
     }
 }
@@ -338,6 +376,32 @@ mod tests {
             let error = id(text).expect_err(text).to_string();
             assert!(error.contains(want), "{text:?}: {error}");
         }
+    }
+
+    #[test]
+    fn an_id_of_another_form_has_no_namespace_and_cannot_imitate_one() {
+        let machine = SpiffeId::parse_any("spiffe://root.example/db/ns/shop/sa/web").unwrap();
+        assert_eq!(machine.trust_domain(), "root.example");
+        assert_eq!((machine.namespace(), machine.service_account()), ("", ""));
+        assert!(id(machine.as_str()).is_err());
+
+        let account = "spiffe://td/ns/shop/sa/web";
+        assert_eq!(SpiffeId::parse_any(account), id(account));
+        for path in [
+            "",
+            "/",
+            "/a/",
+            "/a/../b",
+            "/a?b",
+            "/ns/shop",
+            "/ns/shop/sa/web/x",
+        ] {
+            assert!(
+                SpiffeId::parse_any(&format!("spiffe://td{path}")).is_err(),
+                "{path}"
+            );
+        }
+        assert!(SpiffeId::parse_any(&format!("spiffe://td/{}", "a".repeat(MAX_LEN))).is_err());
     }
 
     #[test]

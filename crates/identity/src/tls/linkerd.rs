@@ -1,8 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Linkerd's mutual TLS, in which a peer may have a DNS-form name instead of a SPIFFE ID.
 //!
-//! The name is mapped to its SPIFFE ID, and all other checks are those of HBONE. Only these configurations accept such
-//! a peer: HBONE, xDS and the CA require a SPIFFE URI SAN.
+//! The name is mapped to its SPIFFE ID, and all other checks are those of HBONE. A machine may also have a SPIFFE ID that
+//! names no service account. Only these configurations accept such peers: HBONE, xDS and the CA require the SPIFFE URI
+//! SAN of a service account.
 
 use std::sync::Arc;
 
@@ -50,10 +51,10 @@ pub fn peer(
     peer_identity(chain, domain(certificate)?).ok_or(TlsError::NoPeerIdentity)
 }
 
-/// The identity of a verified chain, if it is in `domain`.
+/// The identity of a verified chain, if it is a service account in `domain` or a machine's.
 pub fn peer_identity(chain: &[CertificateDer<'_>], domain: &LinkerdDomain) -> Option<SpiffeId> {
     let id = identity_in(chain.first()?, Some(domain))?;
-    (id.trust_domain() == domain.trust_domain().as_str()).then_some(id)
+    (!id.is_account() || id.trust_domain() == domain.trust_domain().as_str()).then_some(id)
 }
 
 /// The name of a verified chain in any form, such as one from SPIRE: its only URI, or without a URI its only DNS name.

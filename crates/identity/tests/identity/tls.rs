@@ -482,7 +482,12 @@ async fn linkerds_tls_accepts_only_one_consistent_identity_of_its_domain() {
     };
     let server = ca.issue_linkerd(&cart(), &domain);
     let foreign_id = id("spiffe://example.org/ns/shop/sa/web");
+    let machine = SpiffeId::parse_any("spiffe://example.org/db").unwrap();
+    let host = rcgen::SanType::DnsName("db.example.org".try_into().unwrap());
     for (names, expected) in [
+        (vec![uri(&machine)], Some(machine.clone())),
+        (vec![host, uri(&machine)], Some(machine.clone())),
+        (vec![name(web()), uri(&machine)], None),
         (vec![name(web())], Some(web())),
         (vec![name(web()), uri(&web())], Some(web())),
         (vec![uri(&web())], Some(web())),
@@ -501,6 +506,11 @@ async fn linkerds_tls_accepts_only_one_consistent_identity_of_its_domain() {
             "{names:?}"
         );
     }
+    let client = ca.presenting(&web(), &domain, vec![uri(&machine)]);
+    let in_hbone = tls::client_config(&client, &[cart()]).unwrap();
+    let (_, at_server) = handshake(in_hbone, tls::server_config(&server).unwrap()).await;
+    assert!(at_server.is_err(), "HBONE accepts only service accounts");
+
     let client = ca.issue_linkerd(&web(), &domain);
     connect(&client, &ca.sidecar(&cart(), &domain))
         .await

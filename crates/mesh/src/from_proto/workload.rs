@@ -143,6 +143,15 @@ fn egress_policy(wire: wire::Egress) -> EgressPolicy {
 }
 
 fn identity(wire: &wire::Workload) -> Result<SpiffeId, FieldError> {
+    // An ExternalWorkload cannot claim a service account in this way.
+    let uri = wire.linkerd.as_ref().map(|linkerd| &linkerd.uri_identity);
+    let any = uri
+        .filter(|uri| !uri.is_empty())
+        .and_then(|uri| SpiffeId::parse_any(uri).ok());
+    if let Some(machine) = any.filter(|id| !id.is_account()) {
+        return Ok(machine);
+    }
+
     let trust_domain: TrustDomain = or_default(&wire.trust_domain, TrustDomain::DEFAULT)
         .parse()
         .map_err(|error| FieldError::new("trust_domain", format!("is invalid: {error}")))?;

@@ -10,6 +10,7 @@ use mesh::Endpoint;
 use mesh::policy::RulesDigest;
 use prost::Message;
 use proxy_core::telemetry::{ServiceName, WorkloadLabels};
+use spiffe::SpiffeId;
 
 use crate::proxy::connections::{
     ConnectionView, DOUBLE_HBONE, HBONE, InboundAttributes, RequestedDestination, SAME_NODE, TCP,
@@ -125,6 +126,9 @@ struct InboundState {
     claimed_caller: Option<String>,
     #[prost(fixed64, optional, tag = 3)]
     claimed_rules: Option<u64>,
+    /// A claimed caller that is no service account. Release 0.2.0 would refuse it in `claimed_caller`.
+    #[prost(string, optional, tag = 4)]
+    claimed_machine: Option<String>,
 }
 
 #[derive(Message)]
@@ -193,7 +197,8 @@ impl ConnectionState {
             authority: text(&record.info.authority),
             inbound: attrs.map(|attrs| InboundState {
                 identity: text(&attrs.identity),
-                claimed_caller: text(&attrs.claimed_caller),
+                claimed_caller: text(&attrs.claimed_caller.clone().filter(SpiffeId::is_account)),
+                claimed_machine: text(&attrs.claimed_caller.clone().filter(|id| !id.is_account())),
                 claimed_rules: attrs.claimed_rules.map(|digest| digest.0),
             }),
             endpoint: endpoint.map(|endpoint| EndpointState {
@@ -233,7 +238,10 @@ impl ConnectionState {
                 is_sent_to_waypoint: false,
                 source_ip: source.ip(),
                 identity: parse_optional(inbound.identity, "identity")?,
-                claimed_caller: parse_optional(inbound.claimed_caller, "claimed caller")?,
+                claimed_caller: (inbound.claimed_caller.or(inbound.claimed_machine))
+                    .map(|text| SpiffeId::parse_any(&text))
+                    .transpose()
+                    .map_err(|_| InvalidState::Field("claimed caller"))?,
                 claimed_rules: inbound.claimed_rules.map(RulesDigest),
                 destination: actual_dst,
             }),

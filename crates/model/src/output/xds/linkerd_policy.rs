@@ -13,7 +13,7 @@ use std::fmt::Write as _;
 use ipnet::IpNet;
 use kinds::linkerd::PortSet;
 use linkerd_policy::{
-    Authentication, Authorization, IdentityMatch, Inbound, Network, Rules, Settings, Source,
+    Authentication, Authorization, IdentityMatch, Inbound, Network, Route, Rules, Settings, Source,
     complement,
 };
 use prost::Message as _;
@@ -128,13 +128,7 @@ impl Translator<'_> {
         message: &mut inbound::InboundPolicy,
     ) {
         for route in inbound.routes() {
-            let own = format!(
-                "{LINKERD_POLICY_PREFIX}server:{}:route:{}",
-                inbound.server.name, route.reference.name
-            );
-            let name = NamespacedName::new(name.namespace.clone(), own);
-            let admitted = route.authorizations.iter().chain(&inbound.authorizations);
-            let callers = self.deny_others(&name, ports, admitted);
+            let callers = self.route_callers(name, ports, inbound, route);
             let mut errors = RouteErrors::default();
             let at = |index| format!("spec.rules[{index}]");
             let rules: Vec<_> = match &route.rules {
@@ -171,6 +165,23 @@ impl Translator<'_> {
                 });
             }
         }
+    }
+
+    /// What a waypoint checks for the requests that a route matches.
+    pub(crate) fn route_callers(
+        self,
+        name: &NamespacedName,
+        ports: &PortSet,
+        inbound: &Inbound,
+        route: &Route,
+    ) -> wire::Authorization {
+        let own = format!(
+            "{LINKERD_POLICY_PREFIX}server:{}:route:{}",
+            inbound.server.name, route.reference.name
+        );
+        let name = NamespacedName::new(name.namespace.clone(), own);
+        let admitted = route.authorizations.iter().chain(&inbound.authorizations);
+        self.deny_others(&name, ports, admitted)
     }
 
     /// Denies, on these ports, the clients that no authorization admits. Under `audit` it is a dry run.
@@ -260,7 +271,8 @@ impl Translator<'_> {
             IdentityMatch::Suffix(labels) => {
                 let suffix: String = labels.iter().flat_map(|label| [".", label]).collect();
                 if common.ends_with(&suffix) {
-                    return Some((MatchType::Prefix(format!("{domain}/")), None));
+                    // As in Linkerd, a wildcard matches no machine's SPIFFE ID.
+                    return Some((MatchType::Prefix(format!("{domain}/ns/")), None));
                 }
                 // The name of a service account may contain dots.
                 let (account_end, namespace) = suffix.strip_suffix(&common)?.rsplit_once('.')?;
