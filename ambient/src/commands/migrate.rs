@@ -49,7 +49,7 @@ pub(crate) enum Source {
     Istio(Istio),
     /// Says of each Linkerd object whether it works as it is, needs a waypoint or is unsupported, and prints the steps
     #[command(
-        after_help = "Examples:\n  ambient migrate linkerd --context staging\n  ambient migrate linkerd -f manifests/ --namespace shop --output json\n\nWithout a subcommand it changes nothing. The exit status is 1 if an object needs a waypoint or is unsupported, and 2 if the input could not be read."
+        after_help = "Examples:\n  ambient migrate linkerd --context staging\n  ambient migrate linkerd -f manifests/ --namespace shop --output json\n\nWithout a subcommand it changes nothing. The exit status is 1 if an object needs a waypoint or is unsupported, or if a step changes who may call a workload, and 2 if the input could not be read."
     )]
     Linkerd(Box<linkerd::Arguments>),
 }

@@ -2,6 +2,7 @@
 //! The effective inbound policy of one port of a workload.
 
 use std::fmt;
+use std::net::IpAddr;
 
 use ipnet::{IpNet, Ipv4Net, Ipv6Net};
 use kinds::{GRPCRouteRule, HTTPRouteRule};
@@ -148,6 +149,18 @@ pub struct Authorization {
 }
 
 impl Authorization {
+    /// Whether a Linkerd proxy admits a client by it. `identity` is `None` for plaintext.
+    pub fn admits(&self, identity: Option<&str>, ip: IpAddr) -> bool {
+        self.covers(ip) && self.authentication.admits(identity)
+    }
+
+    /// Whether one of its networks has the address.
+    pub fn covers(&self, ip: IpAddr) -> bool {
+        self.networks.iter().any(|Network { net, except }| {
+            net.contains(&ip) && !except.iter().any(|range| range.contains(&ip))
+        })
+    }
+
     /// Whether this is the authorization of the policy `audit`, which admits what no other does.
     pub fn is_audit(&self) -> bool {
         self.reference.is_default() && self.reference.name == "audit"
@@ -183,6 +196,23 @@ pub enum Authentication {
     Tls,
     /// The mesh's TLS with any one of these client identities.
     Identities(Vec<IdentityMatch>),
+}
+
+impl Authentication {
+    /// `identity` is a DNS-form name or a URI, or `None` for plaintext.
+    pub fn admits(&self, identity: Option<&str>) -> bool {
+        match (self, identity) {
+            (Self::Unauthenticated, _) | (Self::Tls, Some(_)) => true,
+            (_, None) => false,
+            (Self::Identities(listed), Some(own)) => listed.iter().any(|entry| match entry {
+                IdentityMatch::Exact(name) => name == own,
+                IdentityMatch::Suffix(_) if own.contains("://") => false,
+                IdentityMatch::Suffix(labels) => {
+                    labels.is_empty() || own.ends_with(&format!(".{}", labels.join(".")))
+                }
+            }),
+        }
+    }
 }
 
 #[derive(Debug, Clone, PartialEq, Eq)]

@@ -121,6 +121,11 @@ impl Workload {
         }
     }
 
+    /// The ports of its HTTP probes.
+    pub fn probe_ports(&self) -> impl Iterator<Item = u16> {
+        self.probes.iter().map(|(port, _)| *port)
+    }
+
     pub fn from_external(workload: &ExternalWorkload, problems: &mut Vec<Problem>) -> Self {
         let ports = workload.spec.ports.iter();
         let ports = ports.filter_map(|port| {

@@ -123,6 +123,10 @@ impl<'d> Deployed<'d> {
         findings
     }
 
+    pub fn index(&self) -> &Index {
+        &self.index
+    }
+
     /// See [`Index::enforcement_changes`]. The control plane does not report these.
     pub fn enforcement_changes(&self) -> Vec<ManifestFinding<'d>> {
         self.locate(self.index.enforcement_changes())

@@ -40,7 +40,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("ipam-core", "kinds"),
     (
         "ambient",
-        "attributes ca chart ipam-core linkerd-inject linkerd-policy multicluster model cluster kinds http-client ops admin-api network-policy",
+        "attributes ca chart ipam-core linkerd-inject linkerd-policy multicluster model mesh cluster kinds http-client ops spiffe admin-api network-policy",
     ),
     (
         "l7-proxy",

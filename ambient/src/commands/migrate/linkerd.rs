@@ -1,13 +1,16 @@
 // SPDX-License-Identifier: Apache-2.0
-//! `ambient migrate linkerd`: a verdict on each of Linkerd's objects, and the commands of the move.
+//! `ambient migrate linkerd`: a verdict on each of Linkerd's objects, the changes in who may call, and the commands of the move.
 
+mod callers;
 mod installation;
+mod matrix;
 mod selectors;
 mod steps;
 mod takeover;
 #[cfg(test)]
 mod tests;
 mod verdicts;
+mod waypoints;
 mod workloads;
 
 use std::path::PathBuf;
@@ -151,6 +154,7 @@ fn report(mut documents: Documents, arguments: &Arguments) -> CommandResult {
                 "objects": objects,
                 "defaultValues": uses_defaults,
                 "findings": Vec::from_iter(findings),
+                "accessChanges": report.differences,
                 "steps": Vec::from_iter(steps),
             }))
         }
@@ -158,7 +162,7 @@ fn report(mut documents: Documents, arguments: &Arguments) -> CommandResult {
     let code = match report.findings.iter().map(|finding| finding.effect).min() {
         Some(Verdict::NotChecked) => 2,
         Some(Verdict::Unsupported | Verdict::NeedsWaypoint) => 1,
-        Some(Verdict::Works) | None => 0,
+        Some(Verdict::Works) | None => u8::from(!report.differences.is_empty()),
     };
     Ok((text, ExitCode::from(code)))
 }
@@ -176,6 +180,7 @@ fn table(objects: usize, report: &Report<'_>, steps: &[Step]) -> String {
             text += &format!("  {finding}\n");
         }
     }
+    text += &matrix::table(&report.differences);
     text += &format!("\nSteps (how to check and roll back each one: {GUIDE})\n");
     for (number, step) in (1..).zip(steps) {
         text += &format!("  {number}. {}\n", step.title);

@@ -31,6 +31,7 @@ pub use self::destinations::{Declared, ServicePort, Target};
 pub use self::endpoints::{
     Dependencies, Endpoint, Endpoints, Preference, ServiceTarget, Tls, Transport,
 };
+pub use self::policy::access::{Access, PortAccess};
 pub use crate::input::linkerd::server_route::{inbound_rules, sidecar_routes};
 
 /// The problem of each Linkerd object while support is off.
@@ -176,6 +177,11 @@ impl Index {
     /// The effective policy of a port of a Pod or ExternalWorkload. `None` if the workload is unknown.
     pub fn linkerd_inbound(&self, workload: &ObjectKey, port: u16) -> Option<Inbound> {
         policy::sidecars::effective_policy(&self.state, workload, port)
+    }
+
+    /// What each kind of proxy would enforce for the workloads.
+    pub fn linkerd_access(&self) -> Access<'_> {
+        Access::new(&self.state)
     }
 
     /// What the inbound policy of a workload depends on: it admits the pods of its waypoints.

@@ -1,10 +1,14 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The steps of the move, as shell commands. No I/O.
 
+use std::collections::{BTreeMap, BTreeSet};
+
 use linkerd_policy::Settings;
 use serde_json::json;
 
+use super::matrix::title;
 use super::verdicts::Report;
+use super::waypoints::Traffic;
 use super::workloads::Workload;
 use crate::output::escape;
 
@@ -37,18 +41,28 @@ pub(super) fn plan(
         "ambient migrate linkerd takeover --linkerd-namespace {} --system-namespace {system}",
         settings.namespace
     );
-    let waypoints = report.waypoints.iter().flat_map(|name| {
-        let apply = format!("ambient waypoint apply --namespace {} --enroll-namespace --wait", quote(name));
-        if !report.with_server_routes.contains(name.as_str()) {
-            return vec![apply];
+    let waypoints = report.waypoints.iter().map(|(name, traffic)| {
+        let apply = format!(
+            "ambient waypoint apply --namespace {} --enroll-namespace --wait",
+            quote(name)
+        );
+        match traffic {
+            Traffic::Services => apply,
+            Traffic::All => format!("{apply} --for all"),
         }
-        let order = format!("# A sidecar cannot call a moved pod of {name} by its address. In step 4, move such callers, as scrapers, first.");
-        vec![format!("{apply} --for all"), escape(&order)]
     });
-    let pending = report
-        .workloads
+    let mut moves = Vec::new();
+    if report
+        .differences
         .iter()
+        .any(|one| one.allowed.needs_caller_first())
+    {
+        moves.push("# Keep this order: a sidecar cannot call a moved pod by its address if the pod's Server has routes.".to_owned());
+    }
+    let pending = callers_first(report, settings)
+        .into_iter()
         .filter(|workload| !workload.has_moved());
+    moves.extend(pending.flat_map(move_workload));
     let remove = vec![
         "# Continue only when no pod has a sidecar.".to_owned(),
         format!("helm upgrade {helm} --reset-then-reuse-values --wait --set linkerd.injectEnrols=true"),
@@ -62,15 +76,44 @@ pub(super) fn plan(
             vec![format!("{takeover} --dry-run"), takeover],
         ),
         ("Add waypoints", waypoints.collect()),
-        (
-            "Move the workloads",
-            pending.flat_map(move_workload).collect(),
-        ),
+        ("Move the workloads", moves),
         ("Remove Linkerd's control plane", remove),
     ];
     steps
         .map(|(title, commands)| Step { title, commands })
         .into()
+}
+
+/// The workloads, each after the callers that would lose access to it. In a cycle, one of them does.
+fn callers_first<'r, 'd>(report: &'r Report<'d>, settings: &Settings) -> Vec<&'r Workload<'d>> {
+    let mut waits_for = BTreeMap::<&str, BTreeSet<&str>>::new();
+    for difference in report
+        .differences
+        .iter()
+        .filter(|one| one.allowed.needs_caller_first())
+    {
+        let callers = difference.callers.iter().map(String::as_str);
+        waits_for
+            .entry(&difference.workload)
+            .or_default()
+            .extend(callers);
+    }
+
+    let workloads = report.workloads.iter();
+    let mut pending =
+        Vec::from_iter(workloads.map(|one| (one, one.caller(settings).name, title(one.document))));
+    let mut ordered = Vec::new();
+    while !pending.is_empty() {
+        let is_free = pending.iter().position(|(_, _, own)| {
+            waits_for.get(own.as_str()).is_none_or(|callers| {
+                pending
+                    .iter()
+                    .all(|(_, account, other)| other == own || !callers.contains(account.as_str()))
+            })
+        });
+        ordered.push(pending.remove(is_free.unwrap_or(0)).0);
+    }
+    ordered
 }
 
 /// The argument of Helm's `--set-json`. The control plane reads the other settings from Linkerd.

@@ -331,3 +331,139 @@ fn every_selector_on_a_label_of_the_injector_is_named() {
     }
     assert!(!text.contains("matches no pod"), "{text}");
 }
+
+/// Each change as `workload, route, service: the results in order: callers`, and all commands.
+fn changes(manifests: &str) -> (Vec<String>, String) {
+    let report: Value = serde_json::from_str(&output(manifests, "json").0).unwrap();
+    let line = |change: &Value| {
+        let text = |key: &str| change[key].as_str().unwrap_or("-").to_owned();
+        let moments = [
+            "now",
+            "withWaypoints",
+            "callerMoved",
+            "podMoved",
+            "bothMoved",
+        ];
+        let results = moments.map(|moment| {
+            if change["allowed"][moment] == true {
+                "+"
+            } else {
+                "-"
+            }
+        });
+        let (workload, route, service) = (text("workload"), text("route"), text("service"));
+        format!(
+            "{workload}, {route}, {service}: {}: {}",
+            results.concat(),
+            change["callers"]
+        )
+    };
+    let changes = report["accessChanges"].as_array().unwrap();
+    (
+        changes.iter().map(line).collect(),
+        report["steps"].to_string(),
+    )
+}
+
+const SCRAPED: &str = "
+{apiVersion: policy.linkerd.io/v1beta3, kind: HTTPRoute, metadata: {name: metrics}, spec: {
+  parentRefs: [{group: policy.linkerd.io, kind: Server, name: web}], rules: [{matches: [{path: {value: /metrics}}]}]}}
+---
+{apiVersion: policy.linkerd.io/v1alpha1, kind: AuthorizationPolicy, metadata: {name: metrics}, spec: {
+  targetRef: {group: policy.linkerd.io, kind: HTTPRoute, name: metrics}, requiredAuthenticationRefs: [{kind: ServiceAccount, name: scraper}]}}
+---
+{apiVersion: apps/v1, kind: Deployment, metadata: {name: scraper}, spec: {template: {metadata: {annotations: {linkerd.io/inject: MODE}},
+  spec: {serviceAccountName: scraper, containers: [{name: a}]}}}}";
+
+#[test]
+fn a_caller_by_address_moves_before_a_pod_whose_server_has_routes() {
+    assert_eq!(changes(SHOP).0, [""; 0]);
+
+    let (found, steps) = changes(&format!("{SHOP}---{}", SCRAPED.replace("MODE", "enabled")));
+
+    assert_eq!(
+        found,
+        [r#"Deployment shop/web, HTTPRoute metrics, -: +++-+: ["shop/scraper","shop/web"]"#]
+    );
+    let positions = ["patch deployment/scraper", "patch deployment/web"]
+        .map(|part| steps.find(part).expect(part));
+    assert!(positions.is_sorted(), "{steps}");
+}
+
+#[test]
+fn a_caller_that_keeps_its_sidecar_loses_the_pods_address_for_good() {
+    let (found, _) = changes(&format!("{SHOP}---{}", SCRAPED.replace("MODE", "ingress")));
+
+    assert_eq!(
+        found[0],
+        r#"Deployment shop/web, HTTPRoute metrics, -: +++--: ["shop/scraper"]"#
+    );
+}
+
+#[test]
+fn a_service_without_the_waypoint_denies_the_callers_of_routes() {
+    let shop = SHOP.replace(
+        "kind: Service, metadata: {name: web}",
+        "kind: Service, metadata: {name: web, labels: {istio.io/use-waypoint: none}}",
+    );
+
+    let (found, _) = changes(&format!("{shop}---{}", SCRAPED.replace("MODE", "enabled")));
+
+    assert_eq!(
+        found[1],
+        r#"Deployment shop/web, HTTPRoute metrics, shop/web: +++--: ["shop/scraper","shop/web"]"#
+    );
+}
+
+#[test]
+fn other_callers_lose_the_paths_of_probes_unless_no_network_may_probe() {
+    let shop = SHOP.replace(
+        "{name: web, ports:",
+        "{name: web, readinessProbe: {httpGet: {path: /ready, port: 80}}, ports:",
+    );
+    let config =
+        "{apiVersion: v1, kind: ConfigMap, metadata: {name: linkerd-config, namespace: linkerd},
+      data: {values: 'policyController: {probeNetworks: []}'}}";
+
+    let expected = ["-", "shop/web"].map(|service| {
+        format!(r#"Deployment shop/web, probe, {service}: +++--: ["outside the mesh"]"#)
+    });
+    assert_eq!(changes(&shop).0, expected);
+    assert_eq!(output(&shop, "table").1, ExitCode::from(1));
+    assert_eq!(changes(&format!("{shop}---\n{config}")).0, [""; 0]);
+}
+
+#[test]
+fn a_pod_that_loses_its_server_with_a_label_opens() {
+    let shop = SHOP.replace(
+        "podSelector: {matchLabels: {app: web}}",
+        "podSelector: {matchLabels: {linkerd.io/proxy-root-parent: web}}",
+    );
+
+    let table = output(&shop, "table").0;
+
+    let row = "  Deployment shop/web, port 80, by address\n    denied   denied   denied        allowed    allowed     outside the mesh\n";
+    assert!(table.contains(row), "{table}");
+}
+
+#[test]
+fn a_machine_keeps_its_access_unless_its_id_looks_like_a_foreign_account() {
+    let machine = "
+{apiVersion: workload.linkerd.io/v1beta1, kind: ExternalWorkload, metadata: {name: db}, spec: {
+  meshTLS: {identity: 'ID', serverName: db.example}, workloadIPs: [{ip: 192.0.2.1}]}}
+---
+{apiVersion: policy.linkerd.io/v1beta1, kind: ServerAuthorization, metadata: {name: db}, spec: {
+  server: {name: web}, client: {meshTLS: {identities: ['ID']}}}}";
+    let with = |id| format!("{SHOP}---{}", machine.replace("ID", id));
+
+    assert_eq!(changes(&with("spiffe://root.example/db")).0, [""; 0]);
+    assert_eq!(
+        output(&with("spiffe://root.example/db"), "table").1,
+        ExitCode::SUCCESS
+    );
+    let (found, _) = changes(&with("spiffe://root.example/ns/a/sa/db"));
+    assert_eq!(
+        found[0],
+        r#"Deployment shop/web, -, -: +++--: ["spiffe://root.example/ns/a/sa/db"]"#
+    );
+}

@@ -13,14 +13,15 @@ use linkerd_inject::InjectedLabel;
 use model::analysis;
 use model::installation::Installation;
 use serde::Deserialize;
-use serde_json::json;
 
+use super::callers::Caller;
+use super::matrix::{self, Difference};
 use super::selectors::{self, SelectedLabel};
-use super::workloads::{Namespaces, Workload, merge};
+use super::waypoints::{self, Traffic, Waypoints};
+use super::workloads::{Namespaces, Workload};
 use crate::json::parse_leniently;
 use crate::kubernetes::{Metadata, Object, Reference};
 
-const WAYPOINT: &str = "waypoint";
 const NO_CHANGE: &str = "no change is needed";
 const EXTENSION_LABEL: &str = "linkerd.io/extension";
 const MULTICLUSTER: &str =
@@ -42,9 +43,9 @@ pub(super) struct Report<'d> {
     pub(super) findings: Vec<Finding>,
     pub(super) workloads: Vec<Workload<'d>>,
     /// The namespaces that need a waypoint.
-    pub(super) waypoints: BTreeSet<String>,
-    /// The namespaces in which a Server has routes. Those also decide the calls to a pod's own address.
-    pub(super) with_server_routes: BTreeSet<&'d str>,
+    pub(super) waypoints: Waypoints,
+    /// The calls whose result a step changes.
+    pub(super) differences: Vec<Difference>,
 }
 
 pub(super) fn collect<'d>(
@@ -62,7 +63,7 @@ pub(super) fn collect<'d>(
     let mut findings: BTreeSet<_> = (documents.problems.iter())
         .map(|problem| Finding::from_problem(Verdict::NotChecked, problem))
         .collect();
-    let (mut moved, mut subjects, mut workloads) = (Vec::new(), Vec::new(), Vec::new());
+    let (mut others, mut subjects, mut workloads) = (Vec::new(), Vec::new(), Vec::new());
     let names: BTreeSet<_> = (documents.objects.iter())
         .map(|object| (object.namespace(), object.kind(), object.name()))
         .collect();
@@ -77,15 +78,18 @@ pub(super) fn collect<'d>(
             continue;
         } else if let Some(workload) = Workload::of(document, &namespaces) {
             findings.extend(check_workload(&workload));
-            moved.push(workload.moved(linkerd_namespace));
             subjects.push(document);
             workloads.push(workload);
         } else {
             findings.extend(check_external_workload(document, installation));
-            moved.push(document.clone());
+            others.push(document.clone());
             subjects.extend(is_read_by_linkerd(document).then_some(document));
         }
     }
+    let moved = workloads
+        .iter()
+        .map(|workload| workload.moved(linkerd_namespace));
+    let moved = Vec::from_iter(others.iter().cloned().chain(moved));
     let (analyzed, waypoints) = analyze(&moved, installation);
     let works: Vec<_> = (subjects.iter())
         .map(|document| Finding::new(Verdict::Works, document, "", NO_CHANGE))
@@ -113,8 +117,7 @@ pub(super) fn collect<'d>(
 
     let message = "without a waypoint, nothing sets or removes the header l5d-client-id; if the application trusts it, add a waypoint and require it before the move";
     let exposed = workloads.iter().filter(|workload| {
-        let keeps_sidecar = workload.is_ingress() || !workload.awaiting_containers().is_empty();
-        !keeps_sidecar
+        !workload.keeps_sidecar()
             && !workload.uses_waypoint()
             && !waypoints.contains(workload.document.namespace())
     });
@@ -133,8 +136,15 @@ pub(super) fn collect<'d>(
             .iter()
             .any(|parent| parent.kind == "Server")
     });
+    let with_server_routes: BTreeSet<_> = server_routes.map(|route| route.namespace()).collect();
+    let waypoints = Waypoints::from_iter(waypoints.into_iter().map(|namespace| {
+        match with_server_routes.contains(namespace.as_str()) {
+            true => (namespace, Traffic::All),
+            false => (namespace, Traffic::Services),
+        }
+    }));
     Report {
-        with_server_routes: server_routes.map(|route| route.namespace()).collect(),
+        differences: matrix::differences(&workloads, &others, &waypoints, installation),
         findings: findings.into_iter().collect(),
         workloads,
         waypoints,
@@ -154,7 +164,12 @@ fn check_selectors(document: &Document) -> impl Iterator<Item = Finding> {
 
 /// The model's findings, and the namespaces whose waypoints resolve some.
 fn analyze(moved: &[Document], installation: &Installation) -> (Vec<Finding>, BTreeSet<String>) {
-    let with_waypoints = add_waypoints(moved);
+    let everywhere = moved
+        .iter()
+        .map(Document::namespace)
+        .filter(|name| !name.is_empty());
+    let everywhere = everywhere.map(|name| (name.to_owned(), Traffic::Services));
+    let with_waypoints = waypoints::add(moved, &everywhere.collect());
     let [without, with] =
         [moved, &with_waypoints].map(|objects| analysis::findings(objects, installation.clone()));
     let finding = |verdict, found: &analysis::ManifestFinding<'_>| {
@@ -179,32 +194,6 @@ fn analyze(moved: &[Document], installation: &Installation) -> (Vec<Finding>, BT
         .filter(|found| namespaces.contains(found.manifest.namespace()));
     findings.extend(at_waypoints.map(|found| finding(Verdict::Unsupported, found)));
     (findings, namespaces)
-}
-
-/// The objects after `ambient waypoint apply --enroll-namespace` in every namespace.
-fn add_waypoints(objects: &[Document]) -> Vec<Document> {
-    let label = json!({"metadata": {"labels": {"istio.io/use-waypoint": WAYPOINT}}});
-    let mut all = Vec::new();
-    let namespaces: BTreeSet<_> = objects.iter().map(Document::namespace).collect();
-    for name in namespaces.into_iter().filter(|name| !name.is_empty()) {
-        let mut namespace =
-            json!({"apiVersion": "v1", "kind": "Namespace", "metadata": {"name": name}});
-        merge(&mut namespace, &label);
-        let gateway = json!({
-            "apiVersion": "gateway.networking.k8s.io/v1", "kind": "Gateway",
-            "metadata": {"name": WAYPOINT, "namespace": name},
-            "spec": {"gatewayClassName": "istio-waypoint", "listeners": [{"name": "mesh", "port": 15008, "protocol": "HBONE"}]},
-        });
-        all.extend([namespace, gateway].map(Document::from));
-    }
-    // A later definition replaces an earlier one.
-    all.extend(objects.iter().cloned().map(|mut object| {
-        if object.kind() == "Namespace" {
-            merge(&mut object.value, &label);
-        }
-        object
-    }));
-    all
 }
 
 /// The namespaces of the services that an object configures. A client's route or profile is in another one.
@@ -295,17 +284,13 @@ pub(super) fn multi_cluster(document: &Document) -> Option<Finding> {
         .then(|| Finding::new(Verdict::Unsupported, document, "", MULTICLUSTER))
 }
 
-/// Policies and certificates of ambient proxies name service accounts.
+/// A SPIFFE ID in the form of a service account must be one of the mesh.
 fn check_external_workload(document: &Document, installation: &Installation) -> Option<Finding> {
     let identity = document.text("/spec/meshTLS/identity");
-    let is_account = identity.ends_with(&installation.linkerd.as_ref()?.identity_suffix())
-        || matches!(
-            identity.split('/').collect::<Vec<_>>()[..],
-            ["spiffe:", "", _, "ns", _, "sa", _]
-        );
+    let is_refused = Caller::with_identity(identity, installation.linkerd.as_ref()?).is_refused();
 
-    let message = "its proxy keeps its control plane, but only sidecars accept this identity; keep the sidecars of its peers, and give their Services no waypoint";
-    (document.kind() == "ExternalWorkload" && !is_account).then(|| {
+    let message = "its proxy keeps its control plane, but only sidecars accept this identity; give it a SPIFFE ID whose path does not start with /ns/, or keep the sidecars of its peers and give their Services no waypoint";
+    (document.kind() == "ExternalWorkload" && is_refused).then(|| {
         Finding::new(
             Verdict::Unsupported,
             document,

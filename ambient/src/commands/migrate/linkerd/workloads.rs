@@ -5,13 +5,16 @@ use std::collections::BTreeMap;
 
 use cluster::Document;
 use kinds::linkerd::annotations::{INJECT, requests_mesh};
-use linkerd_inject::{INJECTED, PodLabels};
+use linkerd_inject::{INJECTED, InjectedLabel, PodLabels};
+use linkerd_policy::Settings;
 use serde_json::{Value, json};
 
+use super::callers::Caller;
 use crate::json::parse_leniently;
 use crate::kubernetes::{Metadata, Pod, Reference};
 
 const MODE_LABEL: &str = "istio.io/dataplane-mode";
+const ROOT_PARENT_LABEL: &str = "linkerd.io/proxy-root-parent";
 
 const SIDECAR_CALLS: [&str; 4] = [
     "linkerd-await",
@@ -98,6 +101,20 @@ impl<'d> Workload<'d> {
         fields
     }
 
+    /// Whether the steps leave it as it is.
+    pub(super) fn keeps_sidecar(&self) -> bool {
+        self.is_ingress() || !self.awaiting_containers().is_empty()
+    }
+
+    pub(super) fn caller(&self, settings: &Settings) -> Caller {
+        let account = self
+            .template
+            .pointer("/spec/serviceAccountName")
+            .and_then(Value::as_str);
+        let account = account.filter(|name| !name.is_empty()).unwrap_or("default");
+        Caller::account(self.document.namespace(), account, settings)
+    }
+
     pub(super) fn uses_waypoint(&self) -> bool {
         let [own, inherited] = [&self.pod.metadata, &self.namespace]
             .map(|metadata| metadata.label("istio.io/use-waypoint"));
@@ -139,21 +156,39 @@ impl<'d> Workload<'d> {
 
     /// The document after [`Self::patch`], with the labels that the webhook gives its pods.
     pub(super) fn moved(&self, linkerd_namespace: &str) -> Document {
-        let labels = PodLabels {
-            linkerd_namespace,
-            namespace: self.document.namespace(),
-            owner: match self.document.kind() {
-                "Pod" => linkerd_inject::owner(self.template),
-                // Its pods are labelled with their Job, which has no name yet.
-                "CronJob" => None,
-                kind => Some((kind, self.document.name())),
-            },
-        };
+        let mut labels = self.injected_labels(linkerd_namespace);
+        labels.retain(|key, _| InjectedLabel::of(key) == Some(InjectedLabel::Kept));
 
-        let mut document = self.document.clone();
+        let mut document = self.with_labels(&labels);
         merge(&mut document.value, &self.patch());
+        document
+    }
+
+    /// The document with the labels that Linkerd's injector gives its pods.
+    pub(super) fn with_sidecar(&self, linkerd_namespace: &str) -> Document {
+        self.with_labels(&self.injected_labels(linkerd_namespace))
+    }
+
+    fn injected_labels(&self, linkerd_namespace: &str) -> BTreeMap<String, String> {
+        let owner = match self.document.kind() {
+            "Pod" => linkerd_inject::owner(self.template),
+            kind => Some((kind, self.document.name())),
+        };
+        let namespace = self.document.namespace();
+        let mut labels = PodLabels {
+            linkerd_namespace,
+            namespace,
+            owner,
+        }
+        .to_map();
+        labels.extend(owner.map(|(_, name)| (ROOT_PARENT_LABEL.to_owned(), name.to_owned())));
+        labels
+    }
+
+    fn with_labels(&self, labels: &BTreeMap<String, String>) -> Document {
+        let mut document = self.document.clone();
         if let Some(template) = document.value.pointer_mut(self.pointer) {
-            merge(template, &json!({"metadata": {"labels": labels.to_map()}}));
+            merge(template, &json!({"metadata": {"labels": labels}}));
         }
         document
     }

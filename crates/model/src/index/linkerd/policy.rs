@@ -1,13 +1,15 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Linkerd's inbound policy.
 //!
-//! A pod references one policy for each Server or default policy that covers some of its ports. Replicas share them: a
+//! A pod or an ExternalWorkload references one policy for each Server or default policy that covers some of its ports. Replicas share them: a
 //! policy exists while a pod references it, and is derived in the same batch. A change of authorizations updates the
 //! policies and no pod.
 
+pub(crate) mod access;
 mod blocked_paths;
 pub(crate) mod report;
 pub(crate) mod sidecars;
+mod waypoints;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
@@ -20,6 +22,7 @@ use linkerd_policy::{
 };
 use proto::{OUTDATED_WAYPOINT_POLICY, waypoint};
 
+use self::waypoints::{WaypointPorts, entry_waypoint_ports, waypoint_ports};
 use super::workload::is_enrolled;
 use crate::index::budget::{Charges, Item};
 use crate::index::derived::{Derived, Resource};
@@ -27,16 +30,11 @@ use crate::index::engine::{Derivation, Links, Table, Tracker, Work};
 use crate::index::findings::Findings;
 use crate::index::intern::Pool;
 use crate::index::state::{Change, Component, State};
-use crate::index::workloads::binding::{bind_service, bind_workload};
-use crate::index::workloads::hosts::entry_visibility;
-use crate::index::workloads::pod::services_of_pod;
-use crate::input::istio::mesh_config::Visibility;
+use crate::input::istio::workload_entry::WorkloadEntry;
 use crate::input::kubernetes::pod::{Pod, PodNetwork, Tunnel};
-use crate::input::waypoint::WaypointChoice;
-use crate::input::waypoint::binding::Binding;
+use crate::input::linkerd::external_workload;
 use crate::object::{Labels, NamespacedName, Problem};
 use crate::output::xds::linkerd_policy::{PortPolicy, Translator, count_ports, port_bytes};
-use crate::output::xds::ports;
 use crate::wellknown;
 
 /// Up to this size a policy is not charged. The pods that reference it pay for its name.
@@ -273,10 +271,7 @@ fn server_resources<'s>(state: &'s State, namespace: &'s str) -> Option<Namespac
 /// The policies of a pod. They do not depend on whether it is captured, so they are in place when it is.
 pub(crate) fn pod_policies(state: &State, name: &NamespacedName, pod: &Pod) -> PodPolicies {
     let store = &state.linkerd.policies;
-    let Some(resources) = server_resources(state, &name.namespace) else {
-        return PodPolicies::default();
-    };
-    let Some(workload) = store.pods.get(name) else {
+    let Some(workload) = state.linkerd().and_then(|_| store.pods.get(name)) else {
         return PodPolicies::default();
     };
 
@@ -294,13 +289,53 @@ pub(crate) fn pod_policies(state: &State, name: &NamespacedName, pod: &Pod) -> P
         return PodPolicies::default();
     }
 
-    let mut sources = resources.sources(workload, store.defaults(&name.namespace));
+    PodPolicies {
+        policies: port_policies(state, name, workload, || waypoint_ports(state, name, pod)),
+        is_captured: pod.tunnel == Tunnel::Captured,
+    }
+}
+
+/// The policies of an entry that stands for an ExternalWorkload. Its own proxy admits its waypoints, which check the callers.
+pub(crate) fn entry_policies(
+    state: &State,
+    name: &NamespacedName,
+    entry: &WorkloadEntry,
+) -> PodPolicies {
+    let policies = external_workload_of(state, name).map(|workload| {
+        port_policies(state, name, workload, || {
+            entry_waypoint_ports(state, name, entry)
+        })
+    });
+    PodPolicies {
+        policies: policies.unwrap_or_default(),
+        is_captured: false,
+    }
+}
+
+fn external_workload_of<'s>(state: &'s State, entry: &NamespacedName) -> Option<&'s Workload> {
+    let (Kind::ExternalWorkload, name) = external_workload::origin(&entry.name) else {
+        return None;
+    };
+    let name = NamespacedName::new(entry.namespace.clone(), name);
+    state.linkerd.policies.external_workloads.get(&name)
+}
+
+fn port_policies(
+    state: &State,
+    name: &NamespacedName,
+    workload: &Workload,
+    waypoints: impl FnOnce() -> WaypointPorts,
+) -> Vec<PortPolicy> {
+    let Some(resources) = server_resources(state, &name.namespace) else {
+        return Vec::new();
+    };
+    let mut sources = resources.sources(workload, state.linkerd.policies.defaults(&name.namespace));
     sources.retain(|(source, _)| *source != Source::Default(DefaultPolicy::AllUnauthenticated));
     if sources.is_empty() {
-        return PodPolicies::default();
+        return Vec::new();
     }
 
-    let waypoints = waypoint_ports(state, name, pod);
+    let waypoints = waypoints();
     let policy = |(source, ports): (Source, PortSet)| {
         let serving = waypoints
             .iter()
@@ -313,65 +348,17 @@ pub(crate) fn pod_policies(state: &State, name: &NamespacedName, pod: &Pod) -> P
             ports,
         }
     };
-    PodPolicies {
-        policies: sources.into_iter().map(policy).collect(),
-        is_captured: pod.tunnel == Tunnel::Captured,
-    }
+    sources.into_iter().map(policy).collect()
 }
 
-/// An upper bound for the number of [`pod_policies`].
+/// An upper bound for the number of [`pod_policies`] or [`entry_policies`].
 pub(crate) fn count_pod_policies(state: &State, name: &NamespacedName) -> usize {
     let store = &state.linkerd.policies;
     let sources = server_resources(state, &name.namespace).and_then(|resources| {
-        Some(resources.sources(store.pods.get(name)?, store.defaults(&name.namespace)))
+        let workload = external_workload_of(state, name).or_else(|| store.pods.get(name))?;
+        Some(resources.sources(workload, store.defaults(&name.namespace)))
     });
     sources.map_or(0, |sources| sources.len())
-}
-
-/// The waypoints that are bound to a pod or its services, each with a port that it sends to. `None` for any port.
-fn waypoint_ports(
-    state: &State,
-    name: &NamespacedName,
-    pod: &Pod,
-) -> Vec<(NamespacedName, Option<u16>)> {
-    let own = bind_workload(state, &WaypointChoice::parse(&pod.labels), name);
-    let mut found: Vec<_> = own
-        .gateways()
-        .map(|waypoint| (waypoint.clone(), None))
-        .collect();
-    let mut add = |binding: Binding, ports: &[proto::workload::Port]| {
-        for waypoint in binding.gateways() {
-            let targets = ports
-                .iter()
-                .filter_map(|port| u16::try_from(port.target_port).ok());
-            found.extend(targets.map(|port| (waypoint.clone(), Some(port))));
-        }
-    };
-
-    for backed in services_of_pod(state, name, pod) {
-        add(
-            bind_service(
-                state,
-                &backed.service.waypoint,
-                backed.name,
-                Visibility::Public,
-            ),
-            &backed.ports,
-        );
-    }
-
-    for (entry_name, entry) in state
-        .workloads
-        .entries
-        .selecting(&name.namespace, &pod.labels)
-    {
-        let visibility = entry_visibility(state, &name.namespace);
-        add(
-            bind_service(state, &entry.waypoint, entry_name, visibility),
-            &ports::entry_at_pod(&entry.ports, pod),
-        );
-    }
-    found
 }
 
 /// The opaque ports of the Linkerd proxy of a Pod or ExternalWorkload: those that its Servers leave or make opaque.
@@ -461,7 +448,12 @@ fn admit_policy(
             resources.created(server),
         ),
         Source::Default(_) => match store.references.get(name).next() {
-            Some(pod) => (pod.key(Kind::Pod), None),
+            Some(user) => match external_workload::origin(&user.name) {
+                (kind @ Kind::ExternalWorkload, own) => {
+                    (ObjectKey::namespaced(kind, &*user.namespace, own), None)
+                }
+                _ => (user.key(Kind::Pod), None),
+            },
             None => return false,
         },
     };

@@ -174,12 +174,12 @@ fn own_addresses(pod: Option<&Pod>) -> &[IpAddr] {
 #[derive(Debug, PartialEq, Eq, Hash)]
 struct PodResource(NamespacedName);
 
-/// The generated policies that a pod refers to. Each exists while any pod does.
+/// The generated policies that a workload refers to. Each exists while any workload does.
 #[derive(Debug, Default)]
 pub(crate) struct SharedPolicies {
     /// If set, the pod accepts traffic only from these waypoints.
-    required_waypoints: Option<Arc<[NamespacedName]>>,
-    linkerd: linkerd::policy::PodPolicies,
+    pub(super) required_waypoints: Option<Arc<[NamespacedName]>>,
+    pub(super) linkerd: linkerd::policy::PodPolicies,
 }
 
 impl Derivation for PodResource {

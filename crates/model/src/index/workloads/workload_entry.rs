@@ -9,10 +9,12 @@ use proto::workload as wire;
 use super::addresses::address_conflict;
 use super::binding::{bind_workload, instance_of};
 use super::networks::{missing_gateway, with_network_gateway};
+use super::pod::SharedPolicies;
 use super::service_entry::{ByAge, entries_selecting};
 use super::size::{self, Admission};
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{AddressIndex, Derivation, LabelIndex, Table, Work};
+use crate::index::linkerd::policy::{count_pod_policies, entry_policies};
 use crate::index::linkerd::workload::complete_external;
 use crate::index::policy::authorization::policy_names;
 use crate::index::policy::bypass::required_waypoints;
@@ -133,8 +135,7 @@ pub(crate) fn has_workload(state: &State, namespace: &str, selector: &Labels) ->
 struct WorkloadEntryResource(NamespacedName);
 
 impl Derivation for WorkloadEntryResource {
-    /// The waypoints that it requires.
-    type Stored = Option<Arc<[NamespacedName]>>;
+    type Stored = SharedPolicies;
 
     fn object(&self) -> Option<ObjectKey> {
         Some(object_key(&self.0))
@@ -146,7 +147,10 @@ impl Derivation for WorkloadEntryResource {
         let mut derived = Derived::default();
 
         let object = || object_key(name);
-        let bytes = size::selected_bytes(state, &name.namespace, &entry.endpoint.labels);
+        let mut bytes = size::selected_bytes(state, &name.namespace, &entry.endpoint.labels);
+        if entry.external.is_some() {
+            bytes += count_pod_policies(state, name) * 2 * size::NAME_BYTES;
+        }
         let admission =
             Admission::charge(state, &mut derived.charges, object, entry.created, bytes);
         let message = build_workload(state, name, entry, admission);
@@ -154,7 +158,10 @@ impl Derivation for WorkloadEntryResource {
         if admission == Admission::Refused {
             derived.resources.push(size::denial(state, &object()));
         } else {
-            derived.stored = waypoints_required_by(state, name, entry);
+            derived.stored = SharedPolicies {
+                required_waypoints: waypoints_required_by(state, name, entry),
+                linkerd: entry_policies(state, name, entry),
+            };
         }
 
         let waypoint = bind_entry(state, name, entry);
@@ -183,11 +190,19 @@ impl Derivation for WorkloadEntryResource {
         Some(derived)
     }
 
-    fn store(&self, waypoints: Self::Stored, state: &mut State, work: &mut Work) {
-        state
-            .policy
-            .required_waypoints
-            .set(Kind::WorkloadEntry, &self.0, waypoints, work);
+    fn store(&self, stored: SharedPolicies, state: &mut State, work: &mut Work) {
+        state.policy.required_waypoints.set(
+            Kind::WorkloadEntry,
+            &self.0,
+            stored.required_waypoints,
+            work,
+        );
+
+        // A WorkloadEntry may have the name of a pod, which is the key of that pod's policies.
+        if object_key(&self.0).kind == Kind::ExternalWorkload {
+            let policies = &mut state.linkerd.policies;
+            policies.set_pod_policies(&self.0, stored.linkerd, work);
+        }
     }
 }
 
@@ -267,6 +282,7 @@ fn build_workload(
             if let Some(waypoints) = waypoints_required_by(state, name, entry) {
                 policies.push(bypass::name(state.root_namespace(), &waypoints).to_string());
             }
+            policies.extend(entry_policies(state, name, entry).names(&name.namespace));
             policies
         }
     };

@@ -139,6 +139,10 @@ struct Enforced {
 impl Enforced {
     /// Reads them from the changes that filled an index.
     fn new(changes: &Changes, pod: &str) -> Self {
+        Self::of_workload(changes, &format!("Kubernetes//Pod/shop/{pod}"))
+    }
+
+    fn of_workload(changes: &Changes, uid: &str) -> Self {
         let body = |name: &str| {
             let mut resources = changes.resources.iter();
             let change = resources.find(|change| &*change.key.name == name);
@@ -146,10 +150,9 @@ impl Enforced {
                 .and_then(|change| change.content.body().cloned())
                 .expect(name)
         };
-        let address = workload::Address::decode(body(&format!("Kubernetes//Pod/shop/{pod}")))
-            .expect("an address");
+        let address = workload::Address::decode(body(uid)).expect("an address");
         let Some(workload::address::Type::Workload(workload)) = address.r#type else {
-            panic!("{pod} is not a workload");
+            panic!("{uid} is not a workload");
         };
         let (mut at_ztunnel, mut at_waypoints) = (PolicySet::default(), Vec::new());
         for name in &workload.authorization_policies {
@@ -627,4 +630,44 @@ fn a_server_that_protects_nothing_is_reported() {
         ))]);
         assert_eq!(findings(&index), [""; 0]);
     }
+}
+
+#[test]
+fn the_waypoint_of_an_external_workload_checks_its_callers_and_is_admitted() {
+    let machine = json!({
+        "apiVersion": "workload.linkerd.io/v1beta1", "kind": "ExternalWorkload",
+        "metadata": {"namespace": "shop", "name": "web", "labels": {"app": "web"}},
+        "spec": {"meshTLS": {"identity": "spiffe://example.org/web", "serverName": "web.example"}, "workloadIPs": [{"ip": "192.0.2.1"}]},
+    });
+    let selector =
+        json!({"externalWorkloadSelector": {"matchLabels": {"app": "web"}}, "port": 8080});
+    let mut objects = vec![
+        machine,
+        resource("Server", "web", selector),
+        allow(reference("Server", "web"), "friend"),
+    ];
+    objects.extend(waypoint());
+    let mut index = index(Settings::default());
+
+    let changes = apply(&mut index, &objects);
+
+    let enforced = Enforced::of_workload(
+        &changes,
+        "Kubernetes/workload.linkerd.io/ExternalWorkload/shop/web",
+    );
+    assert_eq!(
+        enforced.waypoint(client("friend"), 8080, None),
+        Outcome::Allowed
+    );
+    assert_eq!(
+        enforced.waypoint(client("other"), 8080, None),
+        Outcome::Denied
+    );
+    let key = ObjectKey::namespaced(Kind::ExternalWorkload, "shop", "web");
+    let at_proxy = index.linkerd_inbound(&key, 8080).expect("a policy");
+    assert!(
+        at_proxy.authorizations[0]
+            .authentication
+            .admits(Some(&format!("gate.shop.{SUFFIX}")))
+    );
 }

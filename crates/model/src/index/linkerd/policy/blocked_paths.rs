@@ -4,7 +4,7 @@
 use std::collections::{BTreeMap, BTreeSet, HashSet};
 
 use kinds::{Kind, ObjectKey};
-use linkerd_policy::{Authentication, IdentityMatch, Source};
+use linkerd_policy::Source;
 
 use super::{pod_policies, policy_resources};
 use crate::finding::Code;
@@ -142,20 +142,9 @@ fn admits(
         .next();
     let (namespace, account) = account.unwrap_or((&waypoint.namespace, &waypoint.name));
     let identity = state.linkerd()?.identity(namespace, account);
-    let matches = |allowed: &IdentityMatch| match allowed {
-        IdentityMatch::Exact(name) => *name == identity,
-        IdentityMatch::Suffix(labels) => {
-            labels.is_empty() || identity.ends_with(&format!(".{}", labels.join(".")))
-        }
-    };
 
     let inbound = policy_resources(state, owner)?.policy(&policy.source);
-    let is_authorized = inbound
-        .authorizations
-        .iter()
-        .any(|one| match &one.authentication {
-            Authentication::Unauthenticated | Authentication::Tls => true,
-            Authentication::Identities(identities) => identities.iter().any(matches),
-        });
+    let mut authorizations = inbound.authorizations.iter();
+    let is_authorized = authorizations.any(|one| one.authentication.admits(Some(&identity)));
     Some(is_authorized && !policy.has_routes)
 }

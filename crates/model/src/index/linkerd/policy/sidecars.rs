@@ -7,10 +7,12 @@ use kinds::linkerd::{INBOUND_PORT, PortSet};
 use kinds::{Kind, ObjectKey};
 use linkerd_policy::{Inbound, Protocol, RateLimitOverride, Source, Workload, difference};
 
-use super::{DENY, admit_waypoint, policy_resources, server_resources, waypoint_ports};
+use super::waypoints::waypoint_ports;
+use super::{DENY, admit_waypoint, policy_resources, server_resources};
 use crate::index::state::State;
 use crate::input::kubernetes::pod::Pod;
 use crate::input::kubernetes::service::TargetPort;
+use crate::input::linkerd::external_workload::entry_name;
 use crate::input::linkerd::workload::ADMIN_PORTS;
 use crate::object::NamespacedName;
 
@@ -23,7 +25,10 @@ pub(crate) fn effective_policy(state: &State, key: &ObjectKey, port: u16) -> Opt
     let name = NamespacedName::new(key.namespace.as_deref()?, key.name.as_str());
     let (workload, references) = match key.kind {
         Kind::Pod => (store.pods.get(&name)?, store.references.keys_of(&name)),
-        Kind::ExternalWorkload => (store.external_workloads.get(&name)?, &[][..]),
+        Kind::ExternalWorkload => (
+            store.external_workloads.get(&name)?,
+            store.references.keys_of(&entry_name(&name)),
+        ),
         _ => return None,
     };
     let resources = policy_resources(state, &name.namespace)?;
