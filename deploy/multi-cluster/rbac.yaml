@@ -25,12 +25,12 @@ rules:
   resources: [gateways]
   verbs: [list, watch]
 - apiGroups: [networking.istio.io]
-  resources: [workloadentries]
+  resources: [serviceentries, workloadentries]
   verbs: [list, watch]
 # A kind whose CRD is not installed counts as empty.
 - apiGroups: [apiextensions.k8s.io]
   resources: [customresourcedefinitions]
-  resourceNames: [gateways.gateway.networking.k8s.io, workloadentries.networking.istio.io]
+  resourceNames: [gateways.gateway.networking.k8s.io, serviceentries.networking.istio.io, workloadentries.networking.istio.io]
   verbs: [get]
 # The root certificates, which `ambient cluster check` compares.
 - apiGroups: [""]

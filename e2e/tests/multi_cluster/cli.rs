@@ -222,3 +222,46 @@ fn wrong_names_a_missing_link_and_a_stopped_gateway_are_reported() {
         &format!("FAIL  gateway {}:15008 is not reachable", gateway()),
     );
 }
+
+#[test]
+fn a_reader_without_the_right_to_entries_still_shares_services_and_a_global_entry_says_so() {
+    const ENTRY: &str = "{apiVersion: networking.istio.io/v1, kind: ServiceEntry, metadata: {name: old, namespace: shop, labels: {istio.io/global: 'true'}},
+      spec: {hosts: [old.global], resolution: STATIC, ports: [{name: http, number: 80, protocol: HTTP}], workloadSelector: {labels: {app: web}}}}";
+    let _lock = lock_exclusive();
+    let _linked = OnDrop(link);
+    cluster_json(LINK);
+    let role = "clusterrole/culvert-reader --context cluster-2";
+    let mut rules = serde_json::from_str::<Value>(&kubectl_ok(&format!(
+        "get {role} --output json"
+    )))
+    .unwrap()["rules"]
+        .take();
+    for rule in rules.as_array_mut().unwrap() {
+        rule["resources"]
+            .as_array_mut()
+            .unwrap()
+            .retain(|resource| resource != "serviceentries");
+    }
+    kubectl_ok(&format!(
+        "patch {role} --type merge --patch {}",
+        json!({"rules": rules})
+    ));
+
+    // An open watch outlasts the right to it.
+    lab().kill(Cluster::First.daemon()).unwrap();
+    lab().apply(ENTRY).unwrap();
+    let _removed = OnDrop(|| lab().delete("serviceentry", "shop/old").unwrap());
+
+    eventually("the entry has a finding", HANG_TIMEOUT, || {
+        let request = ["get", "127.0.0.1:8080", "/debug/problems"];
+        let page = lab()
+            .traffic(Cluster::First.daemon(), &request)?
+            .response
+            .unwrap_or_default();
+        ensure!(page.contains("ServiceEntries of cluster"), "{page}");
+        Ok(())
+    })
+    .unwrap();
+    wait_for_check(0, "");
+    wait_for_vault();
+}

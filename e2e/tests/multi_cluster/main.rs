@@ -9,6 +9,8 @@ mod cli;
 mod declared;
 #[path = "../networks/endpoints.rs"]
 mod endpoints;
+#[path = "../networks/entries.rs"]
+mod entries;
 #[path = "../networks/exposure.rs"]
 mod exposure;
 #[path = "../networks/fixture.rs"]

@@ -6,6 +6,7 @@
 
 mod declared;
 mod endpoints;
+mod entries;
 mod exposure;
 mod fixture;
 mod links;

@@ -7,12 +7,13 @@
 //!
 //! A Service is shared if it is global, or has Linkerd's label for export or federation. Remote objects never enter the
 //! area `workloads`. A name that no local Service has, such as `<service>-<cluster>`, gets a generated Service there, so
-//! that routes and policies can refer to it.
+//! that routes and policies can refer to it. A global ServiceEntry is shared like a Service: see `entries`.
 
 pub(crate) mod addresses;
 mod allocate;
 mod clusters;
 pub(crate) mod derive;
+pub(crate) mod entries;
 mod exporter;
 mod exports;
 mod findings;

@@ -125,6 +125,14 @@ impl ServerSession {
                     }
                 }
             }
+            // The reader's role of release 0.2.0 lacks this kind, and the cluster's Services must stay shared.
+            WatchUpdate::KindProblem(problem) if kind == Kind::ServiceEntry => {
+                let has_failed = matches!(problem, Some((Severity::Error, _)));
+                reducer.set_entries_unreadable(has_failed);
+                if has_failed {
+                    self.unlisted.remove(&kind);
+                }
+            }
             WatchUpdate::KindProblem(Some((Severity::Error, reason))) => {
                 return Err(Failure::Watch(format!("{kind}: {reason}")));
             }

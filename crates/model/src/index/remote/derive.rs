@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Derives the workloads of remote clusters, and what they add to a service.
 
+use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
@@ -10,17 +11,19 @@ use wire::load_balancing::Scope;
 
 use super::addresses::{collision, is_vip_taken};
 use super::clusters::{Cluster, RemoteClusters, find_cluster};
+use super::entries::{self, entry_of};
 use super::exports::{Endpoint, ExportedService};
 use super::gateways::Entrances;
 use super::members::HeadlessMember;
 use super::mesh_pods::{Bucket, MeshPod};
 use super::object::RemoteObject;
-use super::shared::Form;
+use super::shared::{Form, Merged};
 use super::waypoints::cluster_waypoints;
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{Derivation, Work};
 use crate::index::state::State;
 use crate::index::workloads::networks::add_sans;
+use crate::index::workloads::service_entry::served_hosts;
 use crate::input::kubernetes::service::{Membership, Service};
 use crate::mesh::network_address;
 use crate::object::NamespacedName;
@@ -57,21 +60,37 @@ impl<'a> Member<'a> {
     }
 }
 
+/// The members of a shared Service or ServiceEntry.
+fn members_of<'s>(state: &'s State, name: &NamespacedName) -> Option<Cow<'s, Merged>> {
+    match entry_of(name) {
+        Some(entry) => entries::members(state, &entry).map(Cow::Owned),
+        None => state.remote.shared.merged().get(name).map(Cow::Borrowed),
+    }
+}
+
 /// The remote members of a shared service.
 pub(crate) fn remote_members<'s>(state: &'s State, name: &NamespacedName) -> Vec<Member<'s>> {
-    let Some(merged) = state.remote.shared.merged().get(name) else {
+    let Some(merged) = members_of(state, name) else {
         return Vec::new();
     };
     let clusters = &state.remote.clusters;
     let members = merged.clusters.iter().filter_map(|id| {
+        let (object, service) = clusters
+            .services()
+            .get_key_value(&RemoteObject::service(id, &merged.member))?;
         Some(Member {
             clusters,
             cluster: find_cluster(state, id)?,
-            name: &merged.member,
-            service: clusters.service(id, &merged.member)?,
+            name: &object.name,
+            service,
         })
     });
     members.collect()
+}
+
+pub(crate) fn has_remote_endpoints(state: &State, name: &NamespacedName) -> bool {
+    let mut members = remote_members(state, name).into_iter();
+    members.any(|member| member.endpoints().next().is_some())
 }
 
 /// The workloads of the mesh pods that back no shared service.
@@ -167,13 +186,11 @@ impl RemoteWorkloads {
             if !service.is_reached_by_gateway(endpoint) {
                 continue;
             }
-            services.insert(
-                workload::service_key(state.mesh(), backed.name),
-                backed.ports.clone(),
-            );
+            services.insert(backed.key, backed.ports.clone());
 
+            let is_headless = service.model.vips.is_empty() && service.hosts.is_empty();
             let is_direct = service.waypoints.is_empty() || !service.waypoint_for_ingress;
-            if service.model.vips.is_empty() && is_direct && endpoint.has_tunnel() {
+            if is_headless && is_direct && endpoint.has_tunnel() {
                 let member = HeadlessMember {
                     object: &self.0,
                     position,
@@ -206,6 +223,8 @@ impl RemoteWorkloads {
 /// A shared service that a remote endpoint serves in this cluster.
 struct BackedService<'a> {
     name: &'a NamespacedName,
+    /// The name of its resource. A ServiceEntry has one for each host.
+    key: String,
     /// Its name in the endpoint's cluster.
     member: &'a NamespacedName,
     ports: &'a wire::PortList,
@@ -216,35 +235,40 @@ fn backed_services<'a>(
     cluster: &Arc<str>,
     endpoint: &'a Endpoint,
 ) -> Vec<BackedService<'a>> {
-    let shared = &state.remote.shared;
     let has_cluster = |name: &&NamespacedName| {
-        shared
-            .merged()
-            .get(*name)
-            .is_some_and(|merged| merged.clusters.contains(cluster))
+        members_of(state, name).is_some_and(|merged| merged.clusters.contains(cluster))
     };
 
     let mut backed = Vec::new();
     for (member, ports) in &endpoint.services {
-        let names = shared.published_as(member).filter(has_cluster);
-        backed.extend(names.map(|name| BackedService {
-            name,
-            member,
-            ports,
-        }));
+        let names = state.remote.shared.published_as(member);
+        for name in names
+            .chain(entry_of(member).map(|_| member))
+            .filter(has_cluster)
+        {
+            let keys = resource_names(state, name).into_iter();
+            backed.extend(keys.map(|key| BackedService {
+                name,
+                key,
+                member,
+                ports,
+            }));
+        }
     }
     backed
+}
+
+fn resource_names(state: &State, name: &NamespacedName) -> Vec<String> {
+    match entry_of(name) {
+        Some(entry) => served_hosts(state, &entry),
+        None => vec![workload::service_key(state.mesh(), name)],
+    }
 }
 
 /// The workload of an endpoint on this cluster's network.
 fn on_network(state: &State, object: &RemoteObject, endpoint: &Endpoint) -> Option<Resource> {
     let backed = backed_services(state, &object.cluster, endpoint).into_iter();
-    let services = BTreeMap::from_iter(backed.map(|backed| {
-        (
-            workload::service_key(state.mesh(), backed.name),
-            backed.ports.clone(),
-        )
-    }));
+    let services = BTreeMap::from_iter(backed.map(|backed| (backed.key, backed.ports.clone())));
 
     if services.is_empty() || endpoint.has_sidecar {
         return None;
@@ -273,7 +297,7 @@ pub(crate) fn add_remote_members(
     model: &Service,
     message: &mut wire::Service,
 ) -> Vec<wire::Workload> {
-    let Some(merged) = state.remote.shared.merged().get(name) else {
+    let Some(merged) = members_of(state, name) else {
         return Vec::new();
     };
     message.exposed = merged.is_local;
@@ -302,7 +326,8 @@ pub(crate) fn add_remote_members(
             add_sans(message, member_identities(member));
             let entrances = Entrances::to(state, member.cluster);
             if !entrances.select_endpoints {
-                workloads.extend(entrances.split_horizon(state, name, member));
+                let key = workload::host_key(&message.namespace, &message.hostname);
+                workloads.extend(entrances.split_horizon(state, &key, member));
             }
         } else if needs_vips {
             for vip in remote

@@ -9,6 +9,7 @@ use kinds::{Kind, Object};
 use proto::workload as wire;
 use spiffe::SpiffeId;
 
+use super::entries::entry_of;
 use super::exports::{Endpoint, ExportedService, Sharing, Topology, Update};
 use super::mesh_pods::MeshPod;
 use super::object::RemoteObject;
@@ -22,9 +23,11 @@ use crate::index::workloads::slice::slice_workloads;
 use crate::index::workloads::workload_entry::entry_workload;
 use crate::input::gateway_api::network_gateway::GatewayRole;
 use crate::input::istio::mesh_config::service_scope::ServiceScope;
+use crate::input::istio::service_entry::ServiceEntry;
 use crate::input::kubernetes::pod::{self, Health, Pod};
+use crate::input::kubernetes::service::ServicePort;
 use crate::object::{Labels, NamespacedName};
-use crate::output::xds::workload;
+use crate::output::xds::{ports, workload};
 use crate::wellknown;
 
 /// What decides the exports apart from the area `workloads`, and their changes.
@@ -34,6 +37,8 @@ pub(crate) struct Exporter {
     /// The labels of the shared Services.
     labels: Table<NamespacedName, Labels>,
     manifests: Table<NamespacedName, Arc<str>>,
+    /// The hosts of the global ServiceEntries, by shared name.
+    hosts: Table<NamespacedName, BTreeSet<Arc<str>>>,
     /// The pods that have a Linkerd sidecar.
     sidecars: Table<NamespacedName, ()>,
     /// The service account of each pod that runs an ingress gateway.
@@ -98,6 +103,25 @@ impl Exporter {
         }
     }
 
+    /// Exports a global ServiceEntry under its shared name, or stops to. Its Service must be in the area `workloads`.
+    pub(crate) fn set_entry(
+        &mut self,
+        name: &NamespacedName,
+        entry: Option<(&kinds::ServiceEntry, &ServiceEntry)>,
+        work: &mut Work,
+    ) {
+        let hosts = entry.map(|(_, parsed)| parsed.hosts.iter().cloned().collect());
+        self.hosts.set(name, hosts, work);
+        self.manifests.set(
+            name,
+            entry.map(|(object, _)| stored::entry_manifest(object)),
+            work,
+        );
+        if entry.is_some() {
+            work.ensure(ServiceExport(name.clone()));
+        }
+    }
+
     pub(crate) fn set_mesh_pod(&mut self, object: Arc<RemoteObject>, pod: Option<MeshPod>) {
         self.update.mesh_pods.insert(object, pod);
     }
@@ -134,6 +158,7 @@ pub(crate) fn local_topology(state: &State) -> Topology {
             .map(|(name, gateway)| (name.clone(), gateway.clone()))
             .collect(),
         ingresses: ingress_identities(state),
+        entries_unreadable: false,
     }
 }
 
@@ -184,6 +209,13 @@ impl Derivation for ServiceExport {
         Some(Derived::from_stored(Some(ExportedService {
             sharing: exported_sharing(state, name),
             model: model.clone(),
+            hosts: state
+                .remote
+                .exporter
+                .hosts
+                .get(name)
+                .cloned()
+                .unwrap_or_default(),
             manifest: state.remote.exporter.manifests.get(name)?.clone(),
             waypoints: waypoint.identities,
             waypoint_pods,
@@ -210,22 +242,38 @@ impl Derivation for EndpointExport {
 
     fn derive(&self, state: &State) -> Option<Derived<Self::Stored>> {
         let Self(kind, name) = self;
-        let (workloads, labels) = match kind {
+        let (workloads, labels, of_entries) = match kind {
             Kind::Pod => {
                 let pod = state.workloads.pods.get(name)?;
                 let workload = pod_workload(state, name, pod);
-                (Vec::from_iter(workload), pod.labels.clone())
+                let labels = Some(&*pod.labels).filter(|_| !pod.awaits_addresses);
+                let of_entries = labels.map(|labels| {
+                    entry_memberships(state, name, labels, |own| ports::entry_at_pod(own, pod))
+                });
+                (
+                    Vec::from_iter(workload),
+                    pod.labels.clone(),
+                    of_entries.unwrap_or_default(),
+                )
             }
             Kind::WorkloadEntry => {
                 let entry = state.workloads.workload_entries.get(name)?;
+                let endpoint = &entry.endpoint;
                 (
                     vec![entry_workload(state, name, entry)],
-                    Arc::new(entry.endpoint.labels.clone()),
+                    Arc::new(endpoint.labels.clone()),
+                    entry_memberships(state, name, &endpoint.labels, |own| {
+                        ports::entry_at_endpoint(own, endpoint)
+                    }),
                 )
             }
             _ => {
                 let slice = state.workloads.slices.objects().get(name)?;
-                (slice_workloads(state, name, slice), Arc::default())
+                (
+                    slice_workloads(state, name, slice),
+                    Arc::default(),
+                    Vec::new(),
+                )
             }
         };
         let has_sidecar = *kind == Kind::Pod && state.remote.exporter.sidecars.contains_key(name);
@@ -238,7 +286,8 @@ impl Derivation for EndpointExport {
             let services = memberships.filter_map(|(key, ports)| {
                 Some((state.mesh().parse_hostname(key.split_once('/')?.1)?, ports))
             });
-            let services = Vec::from_iter(services);
+            let services = services.filter(|(name, _)| entry_of(name).is_none());
+            let services = Vec::from_iter(services.chain(of_entries.iter().cloned()));
             // A workload on a third network is exported by the cluster that runs it.
             if services.is_empty() || workload.network != state.network() {
                 continue;
@@ -273,4 +322,27 @@ impl Derivation for EndpointExport {
             .endpoints
             .insert((*kind, name.clone()), endpoints);
     }
+}
+
+/// The global ServiceEntries that select a workload. They find its ports in another way than Services do.
+fn entry_memberships(
+    state: &State,
+    workload: &NamespacedName,
+    labels: &Labels,
+    resolve: impl Fn(&[ServicePort]) -> Vec<wire::Port>,
+) -> Vec<(NamespacedName, wire::PortList)> {
+    let selecting = state
+        .workloads
+        .services
+        .selecting(&workload.namespace, labels);
+    let entries = selecting.filter(|(name, _)| entry_of(name).is_some());
+    let memberships = entries.map(|(name, entry)| {
+        (
+            name.clone(),
+            wire::PortList {
+                ports: resolve(&entry.ports),
+            },
+        )
+    });
+    memberships.collect()
 }

@@ -70,6 +70,8 @@ pub(crate) struct Topology {
     pub(crate) gateways: BTreeMap<NamespacedName, NetworkGateway>,
     /// The identities of its ingress gateways.
     pub(crate) ingresses: BTreeSet<String>,
+    /// Whether its ServiceEntries cannot be watched. This is not stored.
+    pub(crate) entries_unreadable: bool,
 }
 
 /// The ways in which a Service is shared.
@@ -105,6 +107,8 @@ impl Sharing {
 pub(crate) struct ExportedService {
     pub(crate) sharing: Sharing,
     pub(crate) model: Service,
+    /// The hosts of a ServiceEntry. Empty for a Service.
+    pub(crate) hosts: BTreeSet<Arc<str>>,
     /// The JSON that gives this model.
     pub(crate) manifest: Arc<str>,
     /// The identities of its waypoints. Empty if it has none.

@@ -9,6 +9,7 @@ use kinds::Kind;
 use super::addresses::{Collision, collision, is_vip_taken};
 use super::clusters::{Cluster, find_cluster};
 use super::derive::{Member, remote_members};
+use super::entries;
 use super::exporter::local_topology;
 use super::exports::Endpoint;
 use super::gateways::gateways_to;
@@ -22,6 +23,7 @@ use crate::index::state::State;
 use crate::index::workloads::binding::bind_service;
 use crate::input::gateway_api::network_gateway::NetworkGateway;
 use crate::input::istio::mesh_config::Visibility;
+use crate::input::istio::service_entry::ServiceEntry;
 use crate::input::kubernetes::service::Service;
 use crate::object::{NamespacedName, Problem};
 use crate::wellknown;
@@ -82,21 +84,26 @@ pub(crate) fn local_summary(state: &State) -> Summary {
     let workloads = &state.workloads;
     let mut endpoints = BTreeSet::new();
     let mut addresses = 0;
-    for name in &shared {
-        let Some(service) = workloads.services.get(name) else {
-            continue;
-        };
-
-        let pods = workloads
-            .pods
-            .labels()
-            .selected(&name.namespace, &service.selector);
+    let services = shared
+        .iter()
+        .filter_map(|name| Some((*name, &workloads.services.get(name)?.selector)));
+    let global_entries = workloads
+        .entries
+        .objects()
+        .iter()
+        .filter(|(_, entry)| entries::is_global(entry));
+    let selectors =
+        Vec::from_iter(services.chain(global_entries.map(|(name, entry)| (name, &entry.selector))));
+    for (name, selector) in &selectors {
+        let pods = workloads.pods.labels().selected(&name.namespace, selector);
         endpoints.extend(pods.map(|(pod, _)| (Kind::Pod, &name.namespace, &*pod.name)));
         let entries = workloads
             .workload_entries
-            .selected(&name.namespace, &service.selector);
+            .selected(&name.namespace, selector);
         endpoints
             .extend(entries.map(|(entry, _)| (Kind::WorkloadEntry, &name.namespace, &*entry.name)));
+    }
+    for name in &shared {
         for (_, slice) in workloads.slices.of_service(name) {
             endpoints.extend(
                 slice
@@ -112,7 +119,7 @@ pub(crate) fn local_summary(state: &State) -> Summary {
     Summary {
         gateways: summarize(topology.gateways.values()),
         network: topology.network,
-        services: shared.len(),
+        services: selectors.len(),
         endpoints: endpoints.len() + addresses,
         problems: Vec::new(),
     }
@@ -168,7 +175,8 @@ fn missing_cluster_gateway(state: &State, cluster: Cluster<'_>) -> Option<String
 /// Adds the findings of shared services, on the name that clients use.
 pub(crate) fn check_shared_services(state: &State, findings: &mut Findings) {
     let mut report = |name: &NamespacedName, problem| {
-        let problems = findings.entry(name.key(Kind::Service)).or_default();
+        let (kind, name) = entries::origin(name);
+        let problems = findings.entry(name.key(kind)).or_default();
         let finding = Code::ClusterMismatch.of(problem);
         if !problems.contains(&finding) {
             problems.push(finding);
@@ -198,9 +206,67 @@ pub(crate) fn check_shared_services(state: &State, findings: &mut Findings) {
     }
 
     for name in state.remote.shared.merged().keys() {
+        let Some(service) = state.workloads.services.get(name) else {
+            continue;
+        };
         for member in remote_members(state, name) {
-            check_member(state, name, member, &mut |problem| report(name, problem));
+            check_member(state, name, service, member, &mut |problem| {
+                report(name, problem)
+            });
         }
+    }
+
+    for (name, entry) in state.workloads.entries.objects().iter() {
+        let name = entries::shared_name(name);
+        check_entry(state, &name, entry, &mut |problem| report(&name, problem));
+    }
+}
+
+/// `name` is the entry's shared name.
+fn check_entry(
+    state: &State,
+    name: &NamespacedName,
+    entry: &ServiceEntry,
+    report: &mut impl FnMut(Problem),
+) {
+    let label = || label_field(wellknown::GLOBAL);
+    if entries::is_labelled(entry) && entry.selector.is_empty() {
+        report(Problem::new(
+            label(),
+            "has no effect without a workloadSelector: an entry's own endpoints are not shared",
+        ));
+    }
+
+    let clusters = &state.remote.clusters;
+    for cluster in clusters.ids().filter_map(|id| find_cluster(state, id)) {
+        if cluster.topology.entries_unreadable && entries::is_global(entry) {
+            let reason = format!(
+                "the ServiceEntries of cluster {} cannot be read: give its reader the rights of this release, as `ambient cluster link` does",
+                cluster.id
+            );
+            report(Problem::new(label(), reason));
+        }
+    }
+
+    for (id, remote) in clusters
+        .ids()
+        .filter_map(|id| Some((id, clusters.service(id, name)?)))
+    {
+        if !entries::is_global(entry) {
+            let reason = format!(
+                "the ServiceEntry is global in cluster {id}, but not here: it gets no endpoints from there"
+            );
+            report(Problem::new(label(), reason));
+        } else if let Some(host) = entries::missing_host(entry, remote) {
+            let reason = format!(
+                "the ServiceEntry of cluster {id} lacks the host {host}: this one gets no endpoints from there"
+            );
+            report(Problem::new("spec.hosts", reason));
+        }
+    }
+
+    for member in remote_members(state, name) {
+        check_member(state, name, &entries::as_service(entry), member, report);
     }
 }
 
@@ -295,12 +361,10 @@ fn unpublished(
 fn check_member(
     state: &State,
     name: &NamespacedName,
+    service: &Service,
     member: Member<'_>,
     report: &mut impl FnMut(Problem),
 ) {
-    let Some(service) = state.workloads.services.get(name) else {
-        return;
-    };
     let id = member.cluster.id;
     let remote = &member.service.model;
     for port in &service.ports {

@@ -15,7 +15,7 @@ use super::exports::Endpoint;
 use crate::index::state::State;
 use crate::input::gateway_api::network_gateway::{GatewayHost, GatewayRole, NetworkGateway};
 use crate::object::NamespacedName;
-use crate::output::xds::{network_gateway, workload};
+use crate::output::xds::network_gateway;
 
 /// Each address multiplies the workloads of a cluster.
 const MAX_ADDRESSES: usize = 8;
@@ -155,11 +155,11 @@ impl<'a> Entrances<'a> {
         self.workloads(&uid, &common)
     }
 
-    /// The workloads for all endpoints of a member. They share the capacity of the ready ones.
+    /// The workloads for all endpoints of a member. They share the capacity of the ready ones. `key` names the service's resource.
     pub(super) fn split_horizon(
         &self,
         state: &State,
-        name: &NamespacedName,
+        key: &str,
         member: Member<'_>,
     ) -> Vec<wire::Workload> {
         let capacities = member
@@ -170,7 +170,6 @@ impl<'a> Entrances<'a> {
             return Vec::new();
         }
 
-        let key = workload::service_key(state.mesh(), name);
         let ports = member.service.model.ports.iter().map(|port| wire::Port {
             service_port: port.port.into(),
             target_port: port.port.into(),
@@ -183,7 +182,7 @@ impl<'a> Entrances<'a> {
             .remote_trust_domains
             .of(self.cluster.id);
         let common = wire::Workload {
-            namespace: name.namespace.to_string(),
+            namespace: member.name.namespace.to_string(),
             trust_domain: domain
                 .map_or_else(|| state.mesh().wire_trust_domain(), ToString::to_string),
             workload_type: wire::WorkloadType::Pod.into(),
@@ -191,7 +190,7 @@ impl<'a> Entrances<'a> {
             capacity: Some(self.share(capacity)),
             locality: common_locality(member.serving()),
             services: [(
-                key.clone(),
+                key.to_owned(),
                 wire::PortList {
                     ports: ports.collect(),
                 },
@@ -199,7 +198,7 @@ impl<'a> Entrances<'a> {
             .into(),
             ..wire::Workload::default()
         };
-        self.workloads(&key, &common)
+        self.workloads(key, &common)
     }
 
     fn share(&self, capacity: u32) -> u32 {

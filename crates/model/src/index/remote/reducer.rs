@@ -11,6 +11,7 @@ use std::sync::Arc;
 
 use kinds::{Event, Kind, Object, ObjectKey};
 
+use super::entries;
 use super::exporter::{exported_sharing, local_topology, sharing_with_labels};
 use super::exports::{Interest, Topology, Update};
 use super::mesh_pods::{MeshPod, Template};
@@ -21,18 +22,19 @@ use crate::index::engine::{Engine, Work};
 use crate::index::intern::Pool;
 use crate::index::state::{Settings, State};
 use crate::index::statuses::Statuses;
-use crate::input::istio::workload_entry;
+use crate::input::istio::{service_entry, workload_entry};
 use crate::input::kubernetes::pod;
 use crate::mesh::Mesh;
 use crate::object::{Labels, NamespacedName};
 use crate::wellknown;
 
 /// The kinds that a [`Reducer`] reads. In this order, the first listing needs no second one.
-pub const KINDS: [Kind; 7] = [
+pub const KINDS: [Kind; 8] = [
     Kind::Namespace,
     Kind::Node,
     Kind::Gateway,
     Kind::Service,
+    Kind::ServiceEntry,
     Kind::EndpointSlice,
     Kind::Pod,
     Kind::WorkloadEntry,
@@ -68,6 +70,7 @@ pub struct Reducer {
     mesh_pods: BTreeSet<Arc<RemoteObject>>,
     templates: Pool<Template>,
     waypoints: WorkloadWaypoints,
+    entries_unreadable: bool,
 }
 
 impl Reducer {
@@ -101,6 +104,7 @@ impl Reducer {
             relists: BTreeSet::new(),
             to_prune: BTreeSet::new(),
             topology: None,
+            entries_unreadable: false,
         }
     }
 
@@ -124,6 +128,7 @@ impl Reducer {
             match (key.kind, object) {
                 (Kind::Namespace, _) => self.apply_namespace(&name, object),
                 (Kind::Node | Kind::Gateway, _) => self.store(key.kind, &name, object),
+                (Kind::ServiceEntry, _) => self.apply_entry(&name, object),
                 (kind, _) if !KINDS.contains(&kind) => {}
                 (_, Some(object)) if self.needs(&name, object) => self.keep(&name, object),
                 (kind, Some(_)) => self.drop_object(kind, &name),
@@ -162,6 +167,11 @@ impl Reducer {
         }
         self.reader_network = interest.network;
         self.check_network();
+    }
+
+    /// Records whether ServiceEntries cannot be watched. Only a global entry of the reading cluster reports it.
+    pub fn set_entries_unreadable(&mut self, is_unreadable: bool) {
+        self.entries_unreadable = is_unreadable;
     }
 
     fn export_mesh_pod(&mut self, kind: Kind, name: &NamespacedName, object: Option<&Object>) {
@@ -234,12 +244,11 @@ impl Reducer {
                 .keys()
                 .map(namespaced)
                 .collect(),
-            Kind::Service => workloads
-                .services
-                .objects()
-                .keys()
-                .map(namespaced)
-                .collect(),
+            Kind::Service | Kind::ServiceEntry => {
+                let objects = workloads.services.objects().keys().map(entries::origin);
+                let own = objects.filter(|(own, _)| *own == kind);
+                own.map(|(_, name)| name.key(kind)).collect()
+            }
             Kind::EndpointSlice => workloads.slices.objects().keys().map(namespaced).collect(),
             Kind::Pod => workloads.pods.objects().keys().map(namespaced).collect(),
             Kind::WorkloadEntry => workloads
@@ -261,7 +270,10 @@ impl Reducer {
             .run(&mut self.state, &mut self.work, &mut Statuses::default());
         let mut update = self.state.remote.exporter.take_update();
 
-        let topology = local_topology(&self.state);
+        let topology = Topology {
+            entries_unreadable: self.entries_unreadable,
+            ..local_topology(&self.state)
+        };
         update.replaces_all = self.topology.is_none();
         if self.topology.as_ref() != Some(&topology) {
             update.topology = Some(topology.clone());
@@ -297,6 +309,32 @@ impl Reducer {
         }
     }
 
+    /// Stores a global entry as a Service, so that its workloads are kept and exported.
+    fn apply_entry(&mut self, name: &NamespacedName, object: Option<&Object>) {
+        let global = match object {
+            Some(Object::ServiceEntry(object)) => {
+                Some((&**object, service_entry::parse(object).value))
+            }
+            _ => None,
+        };
+        let global = global
+            .as_ref()
+            .filter(|(_, entry)| entries::is_global(entry));
+        let name = entries::shared_name(name);
+
+        let before = self.selection(Kind::Service, &name);
+        let service = global.map(|(_, entry)| entries::as_service(entry));
+        let services = &mut self.state.workloads.services;
+        self.work
+            .without_requests(|work| services.set_generated(&name, service, work));
+        let global = global.map(|(object, entry)| (*object, entry));
+        self.state
+            .remote
+            .exporter
+            .set_entry(&name, global, &mut self.work);
+        self.reselect(&name, &before, &self.selection(Kind::Service, &name));
+    }
+
     /// Decides again which Services of a namespace are shared. An empty name means all namespaces.
     fn check_services(&mut self, namespace: &str) {
         let names = self.state.remote.exporter.service_names();
@@ -329,12 +367,16 @@ impl Reducer {
     fn keep(&mut self, name: &NamespacedName, object: &Object) {
         let before = self.selection(object.kind(), name);
         self.store(object.kind(), name, Some(object));
-        let after = self.selection(object.kind(), name);
+        self.reselect(name, &before, &self.selection(object.kind(), name));
+    }
+
+    /// Lists the objects that an object may now need, and drops those that it no longer does.
+    fn reselect(&mut self, name: &NamespacedName, before: &Selection, after: &Selection) {
         if before == after {
             return;
         }
 
-        let kinds: &[Kind] = match (&before, &after) {
+        let kinds: &[Kind] = match (before, after) {
             (_, Selection::Slices) => &[Kind::EndpointSlice],
             (_, Selection::Labels(_)) => &[Kind::Pod, Kind::WorkloadEntry],
             (Selection::Pods(before), Selection::Pods(after)) if after.is_subset(before) => &[],

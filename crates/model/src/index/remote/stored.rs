@@ -4,7 +4,7 @@
 //! The format is protobuf, and later releases read it: never change the meaning of a field number. A Service is kept as
 //! its manifest, so the format does not depend on how that is parsed.
 
-use std::collections::BTreeMap;
+use std::collections::{BTreeMap, BTreeSet};
 use std::sync::Arc;
 
 use kinds::Kind;
@@ -12,12 +12,14 @@ use prost::Message;
 use proto::workload as wire;
 
 use super::clusters::find_cluster;
+use super::entries::{as_service, entry_of};
 use super::exports::{Endpoint, ExportedService, Sharing, Topology, Update};
 use super::mesh_pods::{MeshPod, Template};
 use super::object::RemoteObject;
 use crate::index::state::State;
 use crate::input::gateway_api::network_gateway::{GatewayHost, GatewayRole, NetworkGateway};
-use crate::input::kubernetes::service;
+use crate::input::istio::service_entry;
+use crate::input::kubernetes::service::{self, Service};
 use crate::object::NamespacedName;
 use crate::output::xds::workload::CanonicalNames;
 
@@ -46,6 +48,9 @@ struct StoredCluster {
     ingresses: Vec<String>,
     #[prost(message, repeated, tag = "6")]
     mesh_workloads: Vec<StoredMeshWorkload>,
+    /// Apart from `services`, which earlier releases read as Services.
+    #[prost(message, repeated, tag = "7")]
+    entries: Vec<StoredService>,
 }
 
 /// The mesh pods or machines of one namespace that have the same template.
@@ -159,18 +164,19 @@ pub(super) fn encode(state: &State, id: &str) -> Option<Vec<u8>> {
         });
 
     let services = clusters.services().iter();
-    let services = services
-        .filter(|(object, _)| is_own(object))
-        .map(|(object, service)| StoredService {
-            name: object.name.to_string(),
-            manifest: service.manifest.to_string(),
-            waypoints: service.waypoints.iter().cloned().collect(),
-            waypoint_pods: service.waypoint_pods.iter().cloned().collect(),
-            waypoint_for_ingress: service.waypoint_for_ingress,
-            global: service.sharing.global,
-            exported: service.sharing.exported,
-            federated: service.sharing.federated,
-        });
+    let services = services.filter(|(object, _)| is_own(object));
+    let (entries, services): (Vec<_>, Vec<_>) =
+        services.partition(|(object, _)| entry_of(&object.name).is_some());
+    let stored = |(object, service): (&Arc<RemoteObject>, &ExportedService)| StoredService {
+        name: object.name.to_string(),
+        manifest: service.manifest.to_string(),
+        waypoints: service.waypoints.iter().cloned().collect(),
+        waypoint_pods: service.waypoint_pods.iter().cloned().collect(),
+        waypoint_for_ingress: service.waypoint_for_ingress,
+        global: service.sharing.global,
+        exported: service.sharing.exported,
+        federated: service.sharing.federated,
+    };
 
     let mut endpoints = Vec::new();
     for (object, defined) in clusters.endpoints().iter() {
@@ -183,7 +189,8 @@ pub(super) fn encode(state: &State, id: &str) -> Option<Vec<u8>> {
     let cluster = StoredCluster {
         network: topology.network.clone(),
         gateways: gateways.collect(),
-        services: services.collect(),
+        services: services.into_iter().map(stored).collect(),
+        entries: entries.into_iter().map(stored).collect(),
         endpoints,
         ingresses: topology.ingresses.iter().cloned().collect(),
         mesh_workloads: stored_mesh_workloads(
@@ -325,16 +332,16 @@ impl Update {
             network: cluster.network,
             gateways,
             ingresses: cluster.ingresses.into_iter().collect(),
+            entries_unreadable: false,
         });
         let id = Arc::from(id);
         for stored in cluster.mesh_workloads {
             restore_mesh_workload(&id, stored, &mut update)?;
         }
 
-        for stored in cluster.services {
+        for stored in cluster.services.into_iter().chain(cluster.entries) {
             let name = parse_name(stored.name)?;
-            let object = serde_json::from_str(&stored.manifest).ok();
-            let Some(parsed) = object.and_then(|object| service::parse(&object)) else {
+            let Some((model, hosts)) = parse_manifest(&name, &stored.manifest) else {
                 return Err(StoredExportsError::Service(name));
             };
             let service = ExportedService {
@@ -343,7 +350,8 @@ impl Update {
                     exported: stored.exported,
                     federated: stored.federated,
                 },
-                model: parsed.value,
+                model,
+                hosts,
                 manifest: stored.manifest.into(),
                 waypoints: stored.waypoints.into_iter().collect(),
                 waypoint_pods: stored.waypoint_pods.into_iter().collect(),
@@ -370,6 +378,16 @@ impl Update {
     }
 }
 
+/// The model of a Service or a ServiceEntry, and the hosts of the latter.
+fn parse_manifest(name: &NamespacedName, manifest: &str) -> Option<(Service, BTreeSet<Arc<str>>)> {
+    if entry_of(name).is_none() {
+        let parsed = service::parse(&serde_json::from_str(manifest).ok()?)?;
+        return Some((parsed.value, BTreeSet::new()));
+    }
+    let entry = service_entry::parse(&serde_json::from_str(manifest).ok()?).value;
+    Some((as_service(&entry), entry.hosts.into_iter().collect()))
+}
+
 fn parse_name(text: String) -> Result<NamespacedName, StoredExportsError> {
     match text.split_once('/') {
         Some((namespace, name)) => Ok(NamespacedName::new(namespace, name)),
@@ -377,23 +395,38 @@ fn parse_name(text: String) -> Result<NamespacedName, StoredExportsError> {
     }
 }
 
-/// What is stored of a Service: its spec, creation time, labels and annotations, as JSON.
+/// What is stored of a Service, as JSON.
 pub(super) fn manifest(service: &kinds::Service) -> Arc<str> {
-    const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
-
-    let mut annotations = service.metadata.annotations.clone().unwrap_or_default();
-    annotations.remove(LAST_APPLIED);
     let stored = kinds::Service {
-        metadata: kinds::ObjectMeta {
-            name: service.metadata.name.clone(),
-            namespace: service.metadata.namespace.clone(),
-            creation_timestamp: service.metadata.creation_timestamp.clone(),
-            labels: service.metadata.labels.clone(),
-            annotations: Some(annotations),
-            ..Default::default()
-        },
+        metadata: stored_metadata(&service.metadata),
         spec: service.spec.clone(),
         status: None,
     };
     serde_json::to_string(&stored).unwrap_or_default().into()
+}
+
+/// What is stored of a ServiceEntry, as JSON.
+pub(super) fn entry_manifest(entry: &kinds::ServiceEntry) -> Arc<str> {
+    let stored = kinds::ServiceEntry {
+        metadata: stored_metadata(&entry.metadata),
+        status: None,
+        ..entry.clone()
+    };
+    serde_json::to_string(&stored).unwrap_or_default().into()
+}
+
+/// The name, creation time, labels and annotations.
+fn stored_metadata(metadata: &kinds::ObjectMeta) -> kinds::ObjectMeta {
+    const LAST_APPLIED: &str = "kubectl.kubernetes.io/last-applied-configuration";
+
+    let mut annotations = metadata.annotations.clone().unwrap_or_default();
+    annotations.remove(LAST_APPLIED);
+    kinds::ObjectMeta {
+        name: metadata.name.clone(),
+        namespace: metadata.namespace.clone(),
+        creation_timestamp: metadata.creation_timestamp.clone(),
+        labels: metadata.labels.clone(),
+        annotations: Some(annotations),
+        ..Default::default()
+    }
 }

@@ -25,8 +25,13 @@ pub(crate) fn without_topology<'l>(
     rest
 }
 
-/// The UIDs of a service's remote workloads that have these labels.
-pub(crate) fn remote_subset(state: &State, name: &NamespacedName, labels: &Labels) -> Vec<String> {
+/// The UIDs of a service's remote workloads that have these labels. `key` names the service's resource.
+pub(crate) fn remote_subset(
+    state: &State,
+    name: &NamespacedName,
+    key: &str,
+    labels: &Labels,
+) -> Vec<String> {
     let mut uids = Vec::new();
     for member in remote_members(state, name) {
         let labels = without_topology(labels, member.cluster.id, &member.cluster.topology.network);
@@ -56,7 +61,7 @@ pub(crate) fn remote_subset(state: &State, name: &NamespacedName, labels: &Label
         } else {
             uids.extend(
                 entrances
-                    .split_horizon(state, name, member)
+                    .split_horizon(state, key, member)
                     .into_iter()
                     .map(|workload| workload.uid),
             );

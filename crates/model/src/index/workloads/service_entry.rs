@@ -24,6 +24,8 @@ use super::workload_entry::has_workload;
 use crate::finding::Code;
 use crate::index::engine::{AddressIndex, LabelIndex, Links, SelectorIndex, Table, Work};
 use crate::index::findings::{Findings, add_finding, unmatched_selector};
+use crate::index::remote::derive::has_remote_endpoints;
+use crate::index::remote::entries::shared_name;
 use crate::index::state::{Change, Component, State};
 use crate::index::statuses::{Origin, Status, Statuses};
 use crate::input::istio::endpoint::Endpoint;
@@ -288,7 +290,9 @@ impl Component for ServiceEntries {
             }
         }
         for (name, entry) in self.objects.iter() {
-            if !entry.selector.is_empty() && !has_workload(state, &name.namespace, &entry.selector)
+            if !entry.selector.is_empty()
+                && !has_workload(state, &name.namespace, &entry.selector)
+                && !has_remote_endpoints(state, &shared_name(name))
             {
                 let problem = unmatched_selector("spec.workloadSelector", &entry.selector);
                 add_finding(
@@ -315,6 +319,20 @@ fn endpoint_addresses(entry: &ServiceEntry) -> Vec<IpAddr> {
 
 fn single_addresses(entry: &ServiceEntry) -> Vec<IpAddr> {
     entry.vips.iter().filter_map(single_ip).collect()
+}
+
+/// The resource name of each host whose endpoints an entry selects.
+pub(crate) fn served_hosts(state: &State, name: &NamespacedName) -> Vec<String> {
+    let entries = &state.workloads.entries;
+    let entry = entries
+        .get(name)
+        .filter(|_| entries.admitted.contains_key(name));
+    let hosts = entry
+        .into_iter()
+        .flat_map(|entry| owned_hosts(state, name, entry));
+    hosts
+        .map(|host| workload::host_key(&name.namespace, host))
+        .collect()
 }
 
 /// The resource name and the ports of each host whose entry selects a workload with these labels.

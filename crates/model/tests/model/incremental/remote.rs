@@ -50,6 +50,21 @@ fn shared_service() -> impl Strategy<Value = Object> {
     )
 }
 
+fn shared_entry() -> impl Strategy<Value = Object> {
+    let hosts = prop_oneof![
+        Just(json!(["a.global"])),
+        Just(json!(["a.global", "b.global"]))
+    ];
+    let labels = (one_of(&["true", "true", ""]), one_of(&["a", "none"]));
+    (one_of(&["a", "b"]), hosts, labels, one_of(&["1", "1", "2"])).prop_map(|(name, hosts, (global, waypoint), selected)| {
+        object::<kinds::ServiceEntry>(json!({
+            "metadata": {"name": name, "namespace": "x", "labels": {"istio.io/global": global, "istio.io/use-waypoint": waypoint}},
+            "spec": {"hosts": hosts, "resolution": "STATIC", "workloadSelector": {"labels": {"p": selected}},
+                     "ports": [{"number": 80, "name": "web", "protocol": "HTTP"}]},
+        }))
+    })
+}
+
 fn ready_pod() -> impl Strategy<Value = Object> {
     let spec = (one_of(&["default", "other"]), prop::bool::weighted(0.2));
     let status = (
@@ -87,7 +102,7 @@ fn shared_event() -> impl Strategy<Value = Event> {
     let network = (one_of(&["root", "x"]), one_of(&["net1", "net2"]));
     let network = network.prop_map(|(namespace, network)| on_network(namespace, network));
     let applied = prop_oneof![
-        6 => shared_service(), 6 => ready_pod(), 2 => network, 3 => slice(), 2 => workload_entry(),
+        6 => shared_service(), 4 => shared_entry(), 6 => ready_pod(), 2 => network, 3 => slice(), 2 => workload_entry(),
         2 => gateway(), 1 => cluster_wide(), 1 => service(), 1 => pod(),
     ];
     let kind = prop::sample::select(&KINDS[2..]);

@@ -2,6 +2,7 @@
 //! The workloads of a subset.
 
 use super::DestinationPort;
+use crate::index::remote::entries::shared_name;
 use crate::index::remote::subsets::{remote_subset, without_topology};
 use crate::index::state::State;
 use crate::object::{Labels, selects};
@@ -16,9 +17,9 @@ pub(super) fn of_subset(
     let workloads = &state.workloads;
     let mesh = state.mesh();
     let service_name = destination.service_name(state);
-    let mut uids = service_name
-        .as_ref()
-        .map_or_else(Vec::new, |name| remote_subset(state, name, subset));
+    let mut uids = service_name.as_ref().map_or_else(Vec::new, |name| {
+        remote_subset(state, name, &workload::service_key(mesh, name), subset)
+    });
     let matches = |labels: &Labels, network: Option<&str>| {
         let network = network.unwrap_or(state.network());
         selects(&without_topology(subset, &mesh.cluster_id, network), labels)
@@ -32,6 +33,9 @@ pub(super) fn of_subset(
             .claimants_in(destination.host, destination.namespace)
             .next()
         {
+            let key = workload::host_key(destination.namespace, destination.host);
+            uids.extend(remote_subset(state, &shared_name(name), &key, subset));
+
             // Inline endpoints match by their own labels.
             for endpoint in entry
                 .endpoints

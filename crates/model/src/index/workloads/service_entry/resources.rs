@@ -16,6 +16,8 @@ use crate::index::budget::{Charges, Item};
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{Derivation, Work};
 use crate::index::policy::authorization::policy_names;
+use crate::index::remote::derive::add_remote_members;
+use crate::index::remote::entries::{as_service, shared_name};
 use crate::index::routes::clusters::cluster_resources;
 use crate::index::routes::waypoint::{WaypointService, waypoint_resources};
 use crate::index::state::State;
@@ -34,7 +36,7 @@ use crate::input::istio::endpoint::Endpoint;
 use crate::input::istio::mesh_config::Visibility;
 use crate::input::istio::service_entry::status::{visibility_applied, waypoint_missing};
 use crate::input::istio::service_entry::{Resolution, ServiceEntry, is_wildcard};
-use crate::input::kubernetes::service::ServicePort;
+use crate::input::kubernetes::service::{Service, ServicePort};
 use crate::input::route::{Host, ParentKey};
 use crate::input::waypoint::WaypointChoice;
 use crate::input::waypoint::binding::{Binding, DestinationKind};
@@ -194,7 +196,7 @@ fn admit(
         .then_some(Admission::Refused)
 }
 
-/// A service for each host.
+/// A service for each host, and the workloads that stand for its endpoints on other networks.
 fn services(
     state: &State,
     entry: &ServiceEntry,
@@ -207,13 +209,26 @@ fn services(
     let endpoints = &entry.endpoints;
     identities.extend(identities_on_other_networks(state, namespace, endpoints));
 
-    let services = hosts.iter().map(|host| {
+    let mut resources = Vec::new();
+    for host in hosts {
         let ports = host_ports(state, input.name, entry, host);
         let mut message = host_service(state, entry, host, &ports, vips, input);
         add_sans(&mut message, identities.clone());
-        Resource::service(&workload::host_key(namespace, host), message)
-    });
-    services.collect()
+        if !entry.selector.is_empty() {
+            let model = Service {
+                ports: ports.into_owned(),
+                ..as_service(entry)
+            };
+            let split_horizon =
+                add_remote_members(state, &shared_name(input.name), &model, &mut message);
+            resources.extend(split_horizon.into_iter().map(Resource::workload));
+        }
+        resources.push(Resource::service(
+            &workload::host_key(namespace, host),
+            message,
+        ));
+    }
+    resources
 }
 
 /// A service without ports for each host. One of them is enough to keep the entry's addresses.
