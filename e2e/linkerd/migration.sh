@@ -5,7 +5,8 @@
 helm() {
   local values=(--set linkerd.enabled=true --set "${*: -1}")
   command helm template culvert deploy/chart --namespace istio-system "${values[@]}" --show-only templates/istiod-lite.yaml |
-    sed -n 's/.*name: \(LINKERD_[A-Z_]*\), value: "\(.*\)".*/\1=\2/p' >"$state/istiod/environment"
+    kubectl create --dry-run=client --filename - --output json |
+    jq -er '.. | objects | select(has("value") and (.name | strings | startswith("LINKERD_"))) | "\(.name)=\(.value)"' >"$state/istiod/environment"
   restart_culvert
 }
 
@@ -59,6 +60,9 @@ check_requests() { # a header that shows the path
   status_is 403 outside/legacy http://echo.store/ || fail "a caller outside the mesh is not denied"
 }
 
+# shellcheck source=e2e/linkerd/matrix.sh
+. "$here/matrix.sh"
+
 start_lab >"$work/start.log"
 chart install --set proxy.defaultInboundPolicy=deny --wait --timeout 10m
 kubectl label --overwrite node node-a topology.kubernetes.io/zone=zone-a
@@ -67,6 +71,7 @@ kubectl -n store rollout status --timeout 300s deployment
 for namespace in store seeded; do kubectl -n $namespace wait --for condition=Ready --timeout 300s pod --all; done
 eventually status_is 200 store/load http://web.store/
 check_requests host
+record_matrix
 
 # Each client stops when its input ends.
 mkfifo "$work/running"
@@ -103,8 +108,13 @@ eventually as_admin linkerd check --expected-version edge-0.0.0
 eventually injected_by linkerd/proxy-injector
 
 guide 2 forth
-guide 3 forth
+check_matrix now
+# The report's command, because the guide's is for a namespace without routes of Servers.
+eval "$(jq -r '.steps[2].commands[] | select(contains("--namespace store "))' "$work/report.json")"
 check_requests x-request-id
+check_matrix withWaypoints
+start_moved_callers
+check_matrix callerMoved -moved
 guide 4 forth
 ambient migrate linkerd rollback && fail "a rollback started although pods have moved"
 guide 4 back
@@ -112,7 +122,10 @@ guide 4 forth
 kubectl -n store patch deployment echo --patch '{"spec": {"template": {"metadata": {"labels": {"istio.io/dataplane-mode": "ambient"}}}}}'
 kubectl -n store rollout status --timeout 300s deployment echo
 check_requests x-request-id
+check_matrix podMoved
+check_matrix bothMoved -moved
 guide 5 forth
+check_matrix bothMoved -moved
 ! injected_by '' || fail "a new pod gets a sidecar after the last step"
 kubectl -n store run trial --image app --dry-run=server -o json | jq -e '.metadata.labels["istio.io/dataplane-mode"] == "ambient"' ||
   fail "a new pod is not enrolled after the last step"

@@ -2,11 +2,13 @@
 //! A typical application server: HTTP/1.1 with keep-alive, HTTP/2 with gRPC trailers, and WebSocket.
 //!
 //! `/grpc` and `/echo` echo the body, `/ws` upgrades to a byte echo, `/via` calls another server ([`super::chain`]),
-//! and other paths return the pod's name. On shutdown, requests in flight are completed.
+//! and other paths return the pod's name. `/unwell/POD` answers 500 in that pod. `/grpc/broken` ends with the status
+//! INTERNAL in trailers, and `/grpc/flaky` does every other time. On shutdown, requests in flight are completed.
 
 use std::convert::Infallible;
 use std::io;
 use std::rc::Rc;
+use std::sync::atomic::{AtomicBool, Ordering};
 
 use http::header::{CONNECTION, CONTENT_TYPE, UPGRADE};
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode};
@@ -24,6 +26,8 @@ type Body = BoxBody<Bytes, hyper::Error>;
 
 /// Enough of the HTTP/2 preface to distinguish it from any HTTP/1.1 request.
 const PREFACE: &[u8] = b"PRI ";
+
+static FLAKY_CALL_FAILS: AtomicBool = AtomicBool::new(true);
 
 /// Serves a connection until the client closes it, or shuts it down gracefully when `closing` is cancelled. Upgraded
 /// connections continue on `tasks`.
@@ -127,15 +131,20 @@ async fn handle_request(
                     response
                         .headers_mut()
                         .insert(CONTENT_TYPE, HeaderValue::from_static("application/grpc"));
+                    let fails = path == "/grpc/broken"
+                        || path == "/grpc/flaky" && FLAKY_CALL_FAILS.fetch_not(Ordering::Relaxed);
                     let trailers = HeaderMap::from_iter([(
                         http::HeaderName::from_static("grpc-status"),
-                        HeaderValue::from_static("0"),
+                        HeaderValue::from_static(if fails { "13" } else { "0" }),
                     )]);
                     body.with_trailers(async move { Some(Ok(trailers)) })
                         .boxed()
                 }
                 _ => body.boxed(),
             };
+        }
+        Some("unwell") if path.split('/').nth(2) == Some(&pod) => {
+            *response.status_mut() = StatusCode::INTERNAL_SERVER_ERROR;
         }
         Some("via") => match super::chain::forward(&path).await {
             Ok(upstream) => *response.body_mut() = text(format!("{pod} {upstream}")),

@@ -317,22 +317,37 @@ pub(super) fn table(differences: &[Difference]) -> String {
         return "\nNo step changes who may call a workload.\n".to_owned();
     }
 
+    // Most ports have such a change, which would hide the others.
+    let (probes, differences): (Vec<_>, Vec<_>) = differences
+        .iter()
+        .partition(|one| one.allowed.now && one.route.as_deref() == Some("probe"));
     let mut text = "\nChanges in who may call a workload\n".to_owned();
-    text += "    NOW      STEP 3   CALLER MOVED  POD MOVED  BOTH MOVED  CALLERS\n";
+    let probed = BTreeSet::from_iter(probes.iter().map(|one| (&one.workload, one.port)));
+    for (workload, port) in probed {
+        let _ = writeln!(
+            text,
+            "  {}, port {port}: the paths of its probes close for callers that its policy does not authorize, except the kubelet",
+            escape(workload)
+        );
+    }
+    if !differences.is_empty() {
+        text += "    NOW      STEP 3   CALLER MOVED  POD MOVED  BOTH MOVED  CALLERS\n";
+    }
+
     let heading = |difference: &Difference| {
         let Difference { workload, port, .. } = difference;
-        let route = match difference.route.as_deref() {
-            Some("probe") => ", the paths of its probes".to_owned(),
-            Some(route) => format!(", {route}"),
-            None => String::new(),
-        };
+        let route = difference
+            .route
+            .as_ref()
+            .map(|route| format!(", {route}"))
+            .unwrap_or_default();
         match &difference.service {
             Some(service) => format!("{workload}, port {port}{route}, through Service {service}"),
             None => format!("{workload}, port {port}{route}, by address"),
         }
     };
     for group in differences.chunk_by(|a, b| heading(a) == heading(b)) {
-        let _ = writeln!(text, "  {}", escape(&heading(&group[0])));
+        let _ = writeln!(text, "  {}", escape(&heading(group[0])));
         for Difference {
             callers, allowed, ..
         } in group
