@@ -3,6 +3,7 @@
 //! strict reverse path filter drops packets from the wrong interface, as AWS does.
 
 mod aws;
+mod prefixes;
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::net::{IpAddr, TcpListener, TcpStream};

@@ -13,7 +13,7 @@ use serde_json::json;
 
 use crate::fixture::{HANG_TIMEOUT, Host, TestCluster, cloud_python, wait};
 
-const MOTO: &str = "127.0.0.1:5000";
+pub(super) const MOTO: &str = "127.0.0.1:5000";
 const METADATA: &str = "127.0.0.1:5001";
 const REGION: &str = "us-east-1";
 /// 3 interfaces of 10 addresses.
