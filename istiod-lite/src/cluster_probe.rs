@@ -61,6 +61,7 @@ async fn report(state: SharedState, ca: MeshCa, client: Option<Client>) -> Probe
     let waypoint_services = shared.into_iter().map(|shared| WaypointService {
         namespace: shared.service.namespace.to_string(),
         name: shared.service.name.to_string(),
+        entry_hosts: shared.entry_hosts,
         waypoints: shared.waypoints.iter().map(ToString::to_string).collect(),
         ingress: shared.for_ingress,
     });

@@ -100,5 +100,13 @@ fn call_entry(lab: &'static Lab) -> Result<()> {
             Ok(())
         })?;
     }
+
+    // `ambient cluster check` compares the policies of what is listed here.
+    let probe = ["get", "127.0.0.1:8080", "/debug/cluster_probe"];
+    let page = lab
+        .traffic(First.daemon(), &probe)?
+        .response
+        .unwrap_or_default();
+    ensure!(page.contains("safe.global"), "{page}");
     Ok(())
 }

@@ -25,7 +25,7 @@ const RESOURCES: [&str; 7] = [
     "grpcroutes.gateway.networking.k8s.io",
 ];
 
-/// By service, as `NAMESPACE/NAME`: the spec of each object that applies to it, by kind and name.
+/// By service, as `KIND NAMESPACE/NAME`: the spec of each object that applies to it, by kind and name.
 pub(super) type Policies = BTreeMap<String, BTreeMap<String, Value>>;
 
 /// The fields by which the kinds above attach.
@@ -56,7 +56,9 @@ impl Attachment {
         let is_referenced = references.into_iter().any(|reference| {
             let namespace = reference.namespace.as_deref().unwrap_or(own_namespace);
             match &*reference.kind {
-                "Service" => namespace == service.namespace && reference.name == service.name,
+                kind if kind == kind_of(service) => {
+                    namespace == service.namespace && reference.name == service.name
+                }
                 "GatewayClass" => reference.name == "istio-waypoint",
                 "Gateway" => service
                     .waypoints
@@ -65,11 +67,21 @@ impl Attachment {
             }
         });
         let full_name = format!("{}.{}.svc.", service.name, service.namespace);
-        let is_host = |host: &String| {
-            host.starts_with(&full_name)
-                || *host == service.name && own_namespace == service.namespace
+        let is_host = |host: &String| match &service.entry_hosts {
+            Some(hosts) => hosts.contains(host),
+            None => {
+                host.starts_with(&full_name)
+                    || *host == service.name && own_namespace == service.namespace
+            }
         };
         is_referenced || self.hosts.iter().any(is_host)
+    }
+}
+
+fn kind_of(service: &WaypointService) -> &'static str {
+    match service.entry_hosts {
+        Some(_) => "ServiceEntry",
+        None => "Service",
     }
 }
 
@@ -86,13 +98,20 @@ pub(super) fn read(cluster: &Cluster, services: &[WaypointService]) -> Result<Po
 }
 
 fn by_service(objects: &[Value], services: &[WaypointService]) -> Policies {
-    let key = |service: &WaypointService| format!("{}/{}", service.namespace, service.name);
+    let key = |service: &WaypointService| {
+        format!(
+            "{} {}/{}",
+            kind_of(service),
+            service.namespace,
+            service.name
+        )
+    };
     let mut policies: Policies = services
         .iter()
         .map(|service| (key(service), BTreeMap::new()))
         .collect();
     for service in services.iter().filter(|service| service.ingress) {
-        let label = format!("istio.io/ingress-use-waypoint of Service {}", key(service));
+        let label = format!("istio.io/ingress-use-waypoint of {}", key(service));
         policies
             .entry(key(service))
             .or_default()
@@ -181,12 +200,39 @@ mod tests {
     }
 
     #[test]
+    fn a_global_entry_has_the_objects_that_name_it_or_its_host() {
+        let entry = WaypointService {
+            namespace: "shop".to_owned(),
+            name: "api".to_owned(),
+            entry_hosts: Some(vec!["api.global".to_owned()]),
+            ..WaypointService::default()
+        };
+        let objects = [
+            (
+                "by-name",
+                json!({"targetRefs": [{"kind": "ServiceEntry", "name": "api"}]}),
+            ),
+            ("by-host", json!({"hosts": ["api.global"]})),
+            (
+                "of-a-service",
+                json!({"targetRefs": [{"kind": "Service", "name": "api"}], "hosts": ["api"]}),
+            ),
+        ];
+        let objects = objects.map(|(name, spec)| json!({"kind": "K", "metadata": {"namespace": "shop", "name": name}, "spec": spec}));
+
+        let found = by_service(&objects, &[entry]);
+
+        let names = Vec::from_iter(found["ServiceEntry shop/api"].keys());
+        assert_eq!(names, ["K shop/by-host", "K shop/by-name"]);
+    }
+
+    #[test]
     fn objects_of_a_shared_service_that_differ_or_are_missing_are_named() {
         let services = [WaypointService {
             namespace: "shop".to_owned(),
             name: "web".to_owned(),
             waypoints: vec!["shop/wp".to_owned()],
-            ingress: false,
+            ..WaypointService::default()
         }];
         let policy = |name: &str, kind: &str, target: &str, action: &str| {
             let spec = json!({"targetRefs": [{"kind": kind, "name": target}], "action": action});

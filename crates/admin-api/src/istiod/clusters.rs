@@ -81,12 +81,15 @@ pub struct Probe {
     pub waypoint_services: Vec<WaypointService>,
 }
 
-/// A Service and its waypoints.
+/// A Service or ServiceEntry, and its waypoints.
 #[derive(Debug, Default, Serialize, Deserialize)]
-#[serde(default)]
+#[serde(rename_all = "camelCase", default)]
 pub struct WaypointService {
     pub namespace: String,
     pub name: String,
+    /// The hosts of a ServiceEntry. `None` for a Service.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub entry_hosts: Option<Vec<String>>,
     /// As `namespace/name`.
     pub waypoints: Vec<String>,
     /// Whether ingress gateways must pass them too.

@@ -103,7 +103,7 @@ impl Index {
         findings::local_summary(&self.state)
     }
 
-    /// The Services that this cluster shares and that have waypoints here, each with those.
+    /// The Services and entries that this cluster shares and that have waypoints here, each with those.
     pub fn shared_with_waypoints(&self) -> Vec<waypoints::SharedWithWaypoints> {
         waypoints::shared_with_waypoints(&self.state)
     }

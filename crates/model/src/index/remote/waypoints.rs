@@ -7,6 +7,7 @@ use proto::workload as wire;
 use spiffe::SpiffeId;
 
 use super::derive::remote_members;
+use super::entries;
 use super::shared::local_sharing;
 use crate::index::state::State;
 use crate::index::workloads::binding::bind_service;
@@ -61,27 +62,40 @@ impl OwnWaypoint {
     }
 }
 
-/// A Service that this cluster shares and that has waypoints here.
+/// A Service or ServiceEntry that this cluster shares and that has waypoints here.
 #[derive(Debug)]
 pub struct SharedWithWaypoints {
     pub service: NamespacedName,
+    /// The hosts of a ServiceEntry. `None` for a Service.
+    pub entry_hosts: Option<Vec<String>>,
     pub waypoints: Vec<NamespacedName>,
     /// Whether ingress gateways must pass them too.
     pub for_ingress: bool,
 }
 
 pub(super) fn shared_with_waypoints(state: &State) -> Vec<SharedWithWaypoints> {
-    let shared = state.remote.shared.local_labels().keys();
-    let shared = shared.filter(|name| local_sharing(state, name).is_shared());
-    let bound = shared.filter_map(|name| {
-        let own = OwnWaypoint::of(state, name, state.workloads.services.get(name)?);
+    let bound = |name: &NamespacedName, service: &Service, entry_hosts| {
+        let own = OwnWaypoint::of(state, name, service);
         (!own.gateways.is_empty()).then(|| SharedWithWaypoints {
             service: name.clone(),
+            entry_hosts,
             waypoints: own.gateways,
             for_ingress: own.for_ingress,
         })
-    });
-    bound.collect()
+    };
+
+    let services = state.remote.shared.local_labels().keys();
+    let services = services
+        .filter(|name| local_sharing(state, name).is_shared())
+        .filter_map(|name| bound(name, state.workloads.services.get(name)?, None));
+    let entries = state.workloads.entries.objects().iter();
+    let entries = entries
+        .filter(|(_, entry)| entries::is_global(entry))
+        .filter_map(|(name, entry)| {
+            let hosts = entry.hosts.iter().map(ToString::to_string).collect();
+            bound(name, &entries::as_service(entry), Some(hosts))
+        });
+    services.chain(entries).collect()
 }
 
 /// `is_local` says that this cluster has a member of the service.
