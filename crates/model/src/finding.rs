@@ -156,8 +156,8 @@ codes! {
         "Remove or shorten some, or use several namespaces";
     ProxyRejected: Error, "", "A proxy has rejected the object's configuration",
         "Correct what the message names, or upgrade the proxy";
-    ClusterMismatch: Warning, "", "A Service cannot be shared with the linked clusters as it is",
-        "Run `ambient cluster check`";
+    ClusterMismatch: Warning, "", "A Service or ServiceEntry cannot be shared with the linked clusters as it is",
+        "Correct what the message names; a shared object needs the same labels, hosts and ports in each cluster";
     NotInMesh: Info, "IST0102", "A namespace with pods is not in the mesh",
         "Label it istio.io/dataplane-mode=ambient, or =none if that is intended";
     Shadowed: Info, "", "Clients in other namespaces get another namespace's ServiceEntry for the host",

@@ -43,7 +43,7 @@ pub(super) fn is_labelled(entry: &ServiceEntry) -> bool {
         .is_some_and(|value| value == "true")
 }
 
-pub(super) fn is_global(entry: &ServiceEntry) -> bool {
+pub(crate) fn is_global(entry: &ServiceEntry) -> bool {
     is_labelled(entry) && !entry.selector.is_empty()
 }
 

@@ -25,7 +25,7 @@ use crate::finding::Code;
 use crate::index::engine::{AddressIndex, LabelIndex, Links, SelectorIndex, Table, Work};
 use crate::index::findings::{Findings, add_finding, unmatched_selector};
 use crate::index::remote::derive::has_remote_endpoints;
-use crate::index::remote::entries::shared_name;
+use crate::index::remote::entries::{is_global, shared_name};
 use crate::index::state::{Change, Component, State};
 use crate::index::statuses::{Origin, Status, Statuses};
 use crate::input::istio::endpoint::Endpoint;
@@ -294,7 +294,11 @@ impl Component for ServiceEntries {
                 && !has_workload(state, &name.namespace, &entry.selector)
                 && !has_remote_endpoints(state, &shared_name(name))
             {
-                let problem = unmatched_selector("spec.workloadSelector", &entry.selector);
+                let mut problem = unmatched_selector("spec.workloadSelector", &entry.selector);
+                if is_global(entry) {
+                    problem.reason +=
+                        ", and no linked cluster has a global entry of this name with endpoints";
+                }
                 add_finding(
                     findings,
                     Code::NoMatchingWorkload,
