@@ -120,6 +120,12 @@ impl Port {
         })
     }
 
+    /// Whether it is a waypoint of this port. A sidecar's policy names those too.
+    pub(super) fn has_waypoint(&self, caller: &Caller) -> bool {
+        let mut waypoints = self.services.values().chain([&self.waypoint]);
+        waypoints.any(|waypoint| waypoint.as_ref() == Some(caller))
+    }
+
     /// Whether the call reaches the application of a pod with this data plane.
     pub(super) fn admits(&self, to: DataPlane, call: Call<'_>) -> bool {
         let waypoint = match (call.from, call.service) {

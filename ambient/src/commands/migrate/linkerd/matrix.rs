@@ -207,7 +207,8 @@ impl PortSteps {
     ) -> Vec<Difference> {
         let policy = &self.now.at_sidecar;
         let addresses = sample_addresses(policy);
-        let named = callers_without_workload(policy, known, settings);
+        let mut named = callers_without_workload(policy, known, settings);
+        named.retain(|(caller, _)| !self.now.has_waypoint(caller));
         let ports = [&self.now, &self.with_waypoints, &self.moved];
         let services: BTreeSet<_> = ports.iter().flat_map(|port| port.services.keys()).collect();
 
@@ -331,6 +332,7 @@ pub(super) fn table(differences: &[Difference]) -> String {
         );
     }
     if !differences.is_empty() {
+        text += "  In step 4, either the caller or the pod moves first. \"By address\" is a call to the pod, not to a Service.\n";
         text += "    NOW      STEP 3   CALLER MOVED  POD MOVED  BOTH MOVED  CALLERS\n";
     }
 

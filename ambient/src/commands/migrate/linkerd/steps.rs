@@ -59,10 +59,7 @@ pub(super) fn plan(
     {
         moves.push("# Keep this order: a sidecar cannot call a moved pod by its address if the pod's Server has routes.".to_owned());
     }
-    let pending = callers_first(report, settings)
-        .into_iter()
-        .filter(|workload| !workload.has_moved());
-    moves.extend(pending.flat_map(move_workload));
+    moves.extend(callers_first(report, settings));
     let remove = vec![
         "# Continue only when no pod has a sidecar.".to_owned(),
         format!("helm upgrade {helm} --reset-then-reuse-values --wait --set linkerd.injectEnrols=true"),
@@ -84,8 +81,8 @@ pub(super) fn plan(
         .into()
 }
 
-/// The workloads, each after the callers that would lose access to it. In a cycle, one of them does.
-fn callers_first<'r, 'd>(report: &'r Report<'d>, settings: &Settings) -> Vec<&'r Workload<'d>> {
+/// Moves each workload after the callers that would lose access to it. In a cycle, one of them does.
+fn callers_first(report: &Report<'_>, settings: &Settings) -> Vec<String> {
     let mut waits_for = BTreeMap::<&str, BTreeSet<&str>>::new();
     for difference in report
         .differences
@@ -99,10 +96,10 @@ fn callers_first<'r, 'd>(report: &'r Report<'d>, settings: &Settings) -> Vec<&'r
             .extend(callers);
     }
 
-    let workloads = report.workloads.iter();
+    let workloads = report.workloads.iter().filter(|one| !one.has_moved());
     let mut pending =
         Vec::from_iter(workloads.map(|one| (one, one.caller(settings).name, title(one.document))));
-    let mut ordered = Vec::new();
+    let mut commands = Vec::new();
     while !pending.is_empty() {
         let is_free = pending.iter().position(|(_, _, own)| {
             waits_for.get(own.as_str()).is_none_or(|callers| {
@@ -111,9 +108,13 @@ fn callers_first<'r, 'd>(report: &'r Report<'d>, settings: &Settings) -> Vec<&'r
                     .all(|(_, account, other)| other == own || !callers.contains(account.as_str()))
             })
         });
-        ordered.push(pending.remove(is_free.unwrap_or(0)).0);
+        let (workload, _, title) = pending.remove(is_free.unwrap_or(0));
+        if is_free.is_none() {
+            commands.push(escape(&format!("# No order helps here, because the callers form a cycle: calls to the address of {title} fail until their caller has moved too.")));
+        }
+        commands.extend(move_workload(workload));
     }
-    ordered
+    commands
 }
 
 /// The argument of Helm's `--set-json`. The control plane reads the other settings from Linkerd.

@@ -391,6 +391,57 @@ fn a_caller_by_address_moves_before_a_pod_whose_server_has_routes() {
 }
 
 #[test]
+fn a_cycle_of_callers_is_named() {
+    let back = "{apiVersion: policy.linkerd.io/v1beta3, kind: Server, metadata: {name: all}, spec: {podSelector: {matchLabels: {app: scraper}}, port: 81}}
+---
+{apiVersion: policy.linkerd.io/v1beta3, kind: HTTPRoute, metadata: {name: all}, spec: {parentRefs: [{group: policy.linkerd.io, kind: Server, name: all}], rules: [{}]}}
+---
+{apiVersion: policy.linkerd.io/v1alpha1, kind: AuthorizationPolicy, metadata: {name: all}, spec: {
+  targetRef: {group: policy.linkerd.io, kind: HTTPRoute, name: all}, requiredAuthenticationRefs: [{kind: ServiceAccount, name: web}]}}";
+    let scraped = SCRAPED.replace("MODE}", "enabled}, labels: {app: scraper}");
+    let count = |manifests: String| changes(&manifests).1.matches("form a cycle").count();
+
+    assert_eq!(count(format!("{SHOP}---{scraped}")), 0);
+    assert_eq!(count(format!("{SHOP}---{scraped}\n---\n{back}")), 1);
+}
+
+#[test]
+fn an_existing_waypoint_is_no_caller() {
+    let waypoint = "{apiVersion: gateway.networking.k8s.io/v1, kind: Gateway, metadata: {name: waypoint, labels: {istio.io/waypoint-for: all}},
+      spec: {gatewayClassName: istio-waypoint, listeners: [{name: mesh, port: 15008, protocol: HBONE}]}}";
+    let shop = SHOP.replace(
+        "{name: shop, ",
+        "{name: shop, labels: {istio.io/use-waypoint: waypoint}, ",
+    );
+
+    let (found, _) = changes(&format!(
+        "{shop}---{}\n---\n{waypoint}",
+        SCRAPED.replace("MODE", "enabled")
+    ));
+
+    assert_eq!(
+        found,
+        [r#"Deployment shop/web, HTTPRoute metrics, -: +++-+: ["shop/scraper","shop/web"]"#]
+    );
+}
+
+#[test]
+fn the_sidecars_admin_port_goes_away_and_needs_no_waypoint() {
+    let server = "{apiVersion: policy.linkerd.io/v1beta3, kind: Server, metadata: {name: admin}, spec: {podSelector: {}, port: linkerd-admin}}";
+    let scraped = SCRAPED
+        .replace("Server, name: web", "Server, name: admin")
+        .replace("MODE", "enabled");
+
+    let text = output(&format!("{SHOP}---{scraped}\n---\n{server}"), "table").0;
+
+    assert!(
+        text.contains("this port goes away with the sidecar"),
+        "{text}"
+    );
+    assert!(!text.contains("ambient waypoint apply"), "{text}");
+}
+
+#[test]
 fn a_caller_that_keeps_its_sidecar_loses_the_pods_address_for_good() {
     let (found, _) = changes(&format!("{SHOP}---{}", SCRAPED.replace("MODE", "ingress")));
 

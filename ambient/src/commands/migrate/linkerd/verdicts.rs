@@ -82,6 +82,7 @@ pub(super) fn collect<'d>(
             workloads.push(workload);
         } else {
             findings.extend(check_external_workload(document, installation));
+            findings.extend(check_admin_server(document));
             others.push(document.clone());
             subjects.extend(is_read_by_linkerd(document).then_some(document));
         }
@@ -298,6 +299,12 @@ fn check_external_workload(document: &Document, installation: &Installation) -> 
             message,
         )
     })
+}
+
+fn check_admin_server(document: &Document) -> Option<Finding> {
+    let message = "this port goes away with the sidecar, and its callers then fail; scrape ztunnel and the waypoints for the metrics of moved pods";
+    (document.kind() == "Server" && document.text("/spec/port") == "linkerd-admin")
+        .then(|| Finding::new(Verdict::Unsupported, document, "spec.port", message))
 }
 
 fn check_workload(workload: &Workload<'_>) -> Vec<Finding> {

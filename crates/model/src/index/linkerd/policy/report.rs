@@ -26,6 +26,11 @@ use crate::wellknown;
 /// The names of a sidecar's own ports. Pod templates and ambient pods do not have them.
 const SIDECAR_PORTS: [&str; 2] = ["linkerd-admin", "linkerd-proxy"];
 
+/// Whether only a sidecar serves this port, and so decides its calls itself.
+fn is_sidecar_port(port: Option<&IntOrString>) -> bool {
+    matches!(port, Some(IntOrString::String(name)) if SIDECAR_PORTS.contains(&name.as_str()))
+}
+
 /// The status of a route for each of its Server parents.
 pub(crate) fn server_parents(state: &State, id: &RouteId, route: &Route) -> Vec<ParentStatus> {
     let namespace = &*id.name.namespace;
@@ -182,7 +187,7 @@ fn servers_without_ports(state: &State) -> BTreeSet<(ObjectKey, Problem)> {
             _ if over_limit.contains(&*name.namespace) => return None,
             (None, _) => (selector, format!("matches no {kind}")),
             (Some(false), Some(IntOrString::String(port)))
-                if !SIDECAR_PORTS.contains(&port.as_str()) =>
+                if !is_sidecar_port(spec.port.as_ref()) =>
             {
                 (
                     "spec.port",
@@ -200,6 +205,15 @@ fn servers_without_ports(state: &State) -> BTreeSet<(ObjectKey, Problem)> {
 /// Whether a pod of the Server has no waypoint. Without pods, as in a folder of manifests, whether a template has none, or
 /// else whether no Service of the namespace has one.
 pub(crate) fn lacks_waypoint(state: &State, namespace: &str, server: &str) -> bool {
+    let spec = state
+        .linkerd
+        .policies
+        .servers
+        .get(&NamespacedName::new(namespace, server));
+    if spec.is_some_and(|spec| is_sidecar_port(spec.port.as_ref())) {
+        return false;
+    }
+
     let mut shared = policies_of_server(state, namespace, server).peekable();
     if shared.peek().is_some() {
         return shared.any(|(_, policy)| policy.waypoints.is_empty());
