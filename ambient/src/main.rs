@@ -166,7 +166,7 @@ enum Command {
     Migrate(migrate::Source),
     /// Adds Linkerd's inject annotation, or its sidecar, to manifests and prints them
     #[command(
-        after_help = "Examples:\n  ambient inject manifests/ | kubectl apply -f -\n  kubectl get deploy/web -o yaml | ambient inject --manual -\n  ambient inject --manual --trust-anchors ca.crt --values values.yaml web.yaml\n\nThe report goes to standard error. The exit status is 2, and nothing is printed, if the input is invalid."
+        after_help = "Examples:\n  ambient inject manifests/ | kubectl apply -f -\n  kubectl get deploy/web -o yaml | ambient inject --manual -\n  ambient inject --manual --trust-anchors ca.crt --values values.yaml web.yaml\n\nFor the other proxy flags of `linkerd inject`, set their annotations in the manifest, such as config.linkerd.io/skip-outbound-ports.\n\nThe report goes to standard error. The exit status is 2, and nothing is printed, if the input is invalid."
     )]
     Inject(commands::inject::Arguments),
     /// Prints a shell completion script
