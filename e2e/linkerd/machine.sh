@@ -43,7 +43,7 @@ END
 
 start_proxy() {
   local controller=linkerd-destination.linkerd.serviceaccount.identity.linkerd.cluster.local
-  on_machine ip route replace 10.96.0.0/16 via $control_plane
+  on_machine ip route replace 10.96.0.0/16 via "$control_plane"
   on_machine iptables-nft -t nat -A OUTPUT -p tcp -m owner --uid-owner $application_user -j REDIRECT --to-port 4140
   in_background machine-proxy env LINKERD2_PROXY_IDENTITY_{SERVER_ID=$id,SERVER_NAME=machine.cluster.local,TRUST_ANCHORS="$(<"$work/ca.crt")"} \
     LINKERD2_PROXY_IDENTITY_SPIRE_WORKLOAD_API_ADDRESS="unix://$spire/agent.sock" \
