@@ -132,6 +132,7 @@ impl Config {
         let spire_socket = reader.optional("SPIRE_SOCKET");
         let hbone = hbone::Config {
             engine: hbone_engine(&mut reader),
+            pool_always_spreads: reader.select_by_bool("POOL_ALWAYS_SPREAD", true, false),
             ..hbone::Config::default()
         };
         let cipher_suites = reader.value("MESH_CIPHER_SUITES", CipherSuites::parse);

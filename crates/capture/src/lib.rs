@@ -10,6 +10,7 @@
 //! - [`udp`]: receive captured datagrams, and send datagrams between any two addresses
 //! - [`seqpacket`]: packets over a unix socket, with file descriptors
 //! - [`readiness`]: wait for any socket with tokio
+//! - [`tcp_info`]: the round-trip time, window and losses of a TCP connection
 //! - [`tcp_md5`]: signatures for a TCP connection
 //! - [`tun`]: TUN devices for the links of the test lab
 //! - [`xtables`]: read and replace a table of legacy iptables
@@ -28,6 +29,7 @@ pub mod readiness;
 pub mod seqpacket;
 pub mod socket;
 pub mod socket_table;
+pub mod tcp_info;
 pub mod tcp_md5;
 pub mod tun;
 pub mod udp;

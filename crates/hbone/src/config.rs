@@ -38,6 +38,8 @@ pub struct Config {
     pub pool_max_streams: u32,
     /// Maximum tunnels per pool. At the limit, the least recently used one is evicted.
     pub pool_max_tunnels: usize,
+    /// Whether streams get tunnels of their own from the start, and not only after the network has limited one.
+    pub pool_always_spreads: bool,
     /// Idle timeout of a tunnel without streams. Additional tunnels that a burst has filled close after 1 s.
     pub pool_unused_release: Duration,
     /// Timeout for fetching the source's certificate.
@@ -81,6 +83,7 @@ impl Default for Config {
             max_streams: 200,
             pool_max_streams: 100,
             pool_max_tunnels: 500,
+            pool_always_spreads: false,
             pool_unused_release: Duration::from_secs(5 * 60),
             certificate_timeout: Duration::from_secs(10),
             connect_timeout: Duration::from_secs(10),

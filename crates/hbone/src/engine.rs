@@ -19,6 +19,7 @@
 mod flow_control;
 mod frame;
 mod hpack;
+mod path;
 mod record;
 mod recv_buffer;
 mod secrets;

@@ -9,7 +9,9 @@
 //! ```
 //!
 //! When the last tunnel of a key is 75 % full, a spare is opened in the background so that no connection has to wait.
-//! The map is locked only for lookups, never across an await.
+//! Where the network limits a tunnel, [`spread`] chooses instead. The map is locked only for lookups, never across an await.
+
+mod spread;
 
 use std::collections::HashMap;
 use std::io;
@@ -20,6 +22,7 @@ use parking_lot::Mutex;
 use tokio::net::TcpStream;
 use tokio::sync::watch;
 
+use self::spread::{Choice, OwnTunnel, Spread};
 use crate::bridge;
 use crate::client::{Dial, RequestError, TunnelInfo, connect};
 use crate::config::Config;
@@ -59,6 +62,7 @@ struct PoolEntry {
     /// Set while a tunnel is connecting. Delivers the error on failure; if it closes without one, waiters retry the
     /// lookup.
     connecting: Option<watch::Receiver<Option<OpenError>>>,
+    spread: Spread,
 }
 
 enum LeaseStep {
@@ -66,6 +70,7 @@ enum LeaseStep {
     Use(StreamLease, Option<ConnectPermit>),
     Wait(watch::Receiver<Option<OpenError>>),
     Connect(ConnectPermit),
+    ConnectOwn(OwnTunnel),
 }
 
 impl Pool {
@@ -252,8 +257,9 @@ impl Pool {
     }
 
     async fn lease(&self, key: &PoolKey, dial: &dyn Dial) -> Result<StreamLease, OpenError> {
+        let mut may_open_own = true;
         loop {
-            match self.next_step(key)? {
+            match self.next_step(key, may_open_own)? {
                 LeaseStep::Use(lease, spare) => {
                     if let Some(permit) = spare {
                         self.spawn_spare(permit, dial);
@@ -271,19 +277,41 @@ impl Pool {
                 LeaseStep::Connect(permit) => {
                     return Box::pin(self.connect_and_lease(permit, dial)).await;
                 }
+                LeaseStep::ConnectOwn(_permit) => {
+                    let connecting = Box::pin(self.connect_own(key, dial));
+                    match tokio::time::timeout(spread::CONNECT_TIMEOUT, connecting).await {
+                        Ok(Ok(lease)) => return Ok(lease),
+                        // The peer may be at its limit of tunnels, and the open ones still work.
+                        Ok(Err(_)) | Err(_) => may_open_own = false,
+                    }
+                }
             }
         }
     }
 
-    fn next_step(&self, key: &PoolKey) -> Result<LeaseStep, OpenError> {
+    fn next_step(&self, key: &PoolKey, may_open_own: bool) -> Result<LeaseStep, OpenError> {
         let mut entries = self.0.entries.lock();
         if entries.closed {
             return Err(OpenError::PoolClosed);
         }
-        let entry = match entries.by_key.get_mut(key) {
+        let mut entry = match entries.by_key.get_mut(key) {
             Some(entry) => entry,
             None => entries.by_key.entry(key.clone()).or_default(),
         };
+        let config = &self.0.config;
+        if !entry.tunnels.is_empty()
+            && (config.pool_always_spreads || entry.spread.is_needed(&entry.tunnels))
+        {
+            // Spreading must not evict the tunnels of other destinations.
+            let may_open = may_open_own && entries.tunnels().count() < config.pool_max_tunnels / 2;
+            entry = entries.by_key.entry(key.clone()).or_default();
+            match entry.spread.choose(&entry.tunnels, may_open) {
+                Some(Choice::Use(lease)) => return Ok(LeaseStep::Use(lease, None)),
+                Some(Choice::Open(permit)) => return Ok(LeaseStep::ConnectOwn(permit)),
+                None => {}
+            }
+        }
+
         let mut found = None;
         entry.tunnels.retain(|tunnel| {
             if found.is_some() {
@@ -330,11 +358,28 @@ impl Pool {
         let tunnel = self
             .connect(&permit, async { dial.dial(address).await })
             .await?;
+        self.lease_and_insert(&permit.key, tunnel)
+    }
+
+    /// The same for a tunnel that no other stream waits for.
+    async fn connect_own(&self, key: &PoolKey, dial: &dyn Dial) -> Result<StreamLease, OpenError> {
+        let dialing = async { dial.dial(key.address).await };
+        let opened = connect::connect(key, dialing, self.certificates(), self.config()).await?;
+        let tunnel = Arc::clone(&opened.tunnel);
+        self.spawn_driver(key.clone(), opened);
+        self.lease_and_insert(key, tunnel)
+    }
+
+    fn lease_and_insert(
+        &self,
+        key: &PoolKey,
+        tunnel: Arc<Tunnel>,
+    ) -> Result<StreamLease, OpenError> {
         let Checkout::Ready(lease) = tunnel.checkout() else {
-            let source = TunnelError::closed();
+            let (address, source) = (key.address, TunnelError::closed());
             return Err(OpenError::Tunnel { address, source });
         };
-        self.insert(&permit.key, tunnel)?;
+        self.insert(key, tunnel)?;
         Ok(lease)
     }
 
@@ -474,6 +519,7 @@ impl PoolEntries {
 
     fn remove(&mut self, key: &PoolKey, tunnel: &Arc<Tunnel>) {
         if let Some(entry) = self.by_key.get_mut(key) {
+            entry.spread.remember(tunnel);
             entry.tunnels.retain(|kept| !Arc::ptr_eq(kept, tunnel));
         }
         self.drop_if_empty(key);

@@ -223,6 +223,14 @@ impl Tunnel {
         self.state.lock().streams
     }
 
+    /// When the network last limited it. The h2 engine does not know.
+    pub(crate) fn congested_at(&self) -> Option<std::time::Instant> {
+        match &self.engine {
+            EngineHandle::Native(handle) => handle.congested_at(),
+            EngineHandle::H2(_) => None,
+        }
+    }
+
     /// Eviction order: idle tunnels first, then the least recently used.
     pub(crate) fn eviction_key(&self) -> (bool, Instant) {
         let state = self.state.lock();

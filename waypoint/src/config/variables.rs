@@ -309,6 +309,11 @@ pub const VARIABLES: &[Variable] = &[
         "cipher suites for tunnels and the control plane, the preferred one first; the client's order decides",
     ),
     variable(
+        "POOL_ALWAYS_SPREAD",
+        "false",
+        "give connections tunnels of their own, up to 16 for a destination, also before the network has limited a shared one",
+    ),
+    variable(
         "HBONE_ENGINE",
         "own",
         "HTTP/2 engine for tunnels: own (native) or library (h2)",

@@ -316,6 +316,7 @@ pub(super) fn hbone(reader: &mut Reader<'_>, warnings: &mut ConfigWarnings) -> h
         connection_window,
         max_frame,
         pool_max_streams,
+        pool_always_spreads: reader.select_by_bool("POOL_ALWAYS_SPREAD", true, false),
         pool_unused_release,
         ..hbone::Config::default()
     }

@@ -267,6 +267,11 @@ pub const VARIABLES: &[Variable] = &[
         "maximum connections multiplexed over one tunnel",
     ),
     variable(
+        "POOL_ALWAYS_SPREAD",
+        "false",
+        "give connections tunnels of their own, up to 16 for a destination, also before the network has limited a shared one",
+    ),
+    variable(
         "POOL_UNUSED_RELEASE_TIMEOUT",
         "5m",
         "idle timeout of a pooled tunnel; additional tunnels opened for a burst close after 1s",

@@ -20,10 +20,11 @@ use std::task::{Context, Poll, ready};
 use std::time::{Duration, Instant, SystemTime};
 
 use bytes::Bytes;
+use capture::tcp_info::TcpInfo;
 use http::Request;
 use identity::PeerValidity;
 use socket2::SockRef;
-use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
+use tokio::io::ReadBuf;
 use tokio::net::TcpStream;
 use tokio::time::{Sleep, sleep};
 
@@ -34,7 +35,7 @@ use super::handshake::TlsConnection;
 use super::record::{Opener, RecordError, Sealer};
 use super::recv_buffer::{OpenedRecord, RecvBuffer};
 use super::secrets::Secrets;
-use super::send_buffer::SendBuffer;
+use super::send_buffer::{SEND_LIMIT, SendBuffer};
 use super::session::{Session, SessionEvent, SessionLimits, Slot};
 use super::shared::{StreamEvent, TunnelCore, TunnelHandle, wake};
 use crate::chunks::MAX_IO_SLICES;
@@ -106,7 +107,7 @@ pub(crate) enum DriverEvent {
     Ended(Result<(), TunnelError>),
 }
 
-impl<T: AsyncRead + AsyncWrite + Unpin> Driver<T> {
+impl<T: Transport> Driver<T> {
     pub(crate) fn new(
         role: Role,
         tls: TlsConnection<T>,
@@ -229,6 +230,9 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Driver<T> {
         if let Err(error) = self.write(core, cx) {
             return Err(Some(error.into()));
         }
+        if core.path.needs_sample() {
+            self.sample_path(core);
+        }
         core.end_iteration();
         read?;
         let finished = match self.role {
@@ -238,6 +242,20 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Driver<T> {
             Role::Server => core.session.drained(),
         };
         if finished { Err(None) } else { Ok(()) }
+    }
+
+    /// Keeps the queues of a congested tunnel short, in this process and in the kernel. Every stream waits behind them.
+    #[cold]
+    fn sample_path(&mut self, core: &mut TunnelCore) {
+        let socket = self.io.socket();
+        let info = socket.and_then(|socket| TcpInfo::of(socket).ok());
+        let queue = core.path.sample(info.unwrap_or_default(), Instant::now());
+        if let Some((socket, limit)) = socket.zip(queue.and_then(|queue| core.out.set_limit(queue)))
+        {
+            // 0 is the system's default. If this fails, the kernel's queue only stays longer.
+            let unsent = if limit < SEND_LIMIT { limit / 2 } else { 0 };
+            let _ = SockRef::from(socket).set_tcp_notsent_lowat(unsent as u32);
+        }
     }
 
     fn read(
@@ -272,6 +290,7 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Driver<T> {
                 return Err(self.on_eof(core));
             }
             core.read_count += 1;
+            core.path.add(count);
             self.input.filled(count, capacity);
             budget = budget.saturating_sub(count);
         }
@@ -425,7 +444,10 @@ impl<T: AsyncRead + AsyncWrite + Unpin> Driver<T> {
             }
             match Pin::new(&mut self.io).poll_write(cx, core.out.unsent())? {
                 Poll::Ready(0) => return Err(io::ErrorKind::WriteZero.into()),
-                Poll::Ready(count) => core.out.advance(count),
+                Poll::Ready(count) => {
+                    core.out.advance(count);
+                    core.path.add(count);
+                }
                 Poll::Pending => return Ok(()),
             }
         }

@@ -19,7 +19,7 @@ use super::record::{
     ContentType, MAX_PLAINTEXT, RECORD_HEADER_LEN, RECORD_OVERHEAD, Sealer, TRAILER_LEN,
 };
 
-/// Applications are no longer read once this many bytes are queued.
+/// The most application data that is queued.
 pub(super) const SEND_LIMIT: usize = 512 * 1024;
 
 /// Control frames may exceed [`SEND_LIMIT`] by this much. A peer that triggers more replies without reading is
@@ -46,6 +46,8 @@ pub(crate) struct SendBuffer {
     /// The key is updated after this many records.
     records_per_key: u64,
     update_pending: bool,
+    /// Applications are no longer read once this many bytes are queued.
+    limit: usize,
 }
 
 /// Layout of one DATA frame: the plaintext position of its header after `sealed`, and its payload length.
@@ -65,6 +67,7 @@ impl SendBuffer {
             open: 0,
             records_per_key,
             update_pending: false,
+            limit: SEND_LIMIT,
         }
     }
 
@@ -92,9 +95,29 @@ impl SendBuffer {
 
     /// Bytes of application data that can be queued now.
     pub(super) fn capacity(&self) -> usize {
-        match SEND_LIMIT.saturating_sub(self.queued()) {
+        match self.limit.saturating_sub(self.queued()) {
             0..MIN_CAPACITY => 0,
             capacity => capacity,
+        }
+    }
+
+    pub(super) fn limit(&self) -> usize {
+        self.limit
+    }
+
+    /// Sets the limit to a power of two near `bytes`. Returns it if that is a change.
+    pub(super) fn set_limit(&mut self, bytes: usize) -> Option<usize> {
+        let limit = bytes
+            .clamp(2 * MIN_CAPACITY, SEND_LIMIT)
+            .next_power_of_two();
+        (std::mem::replace(&mut self.limit, limit) != limit).then_some(limit)
+    }
+
+    /// Bytes that can be queued beyond a lowered limit.
+    pub(super) fn reserve_capacity(&self) -> usize {
+        match self.limit {
+            SEND_LIMIT => 0,
+            _ => SEND_LIMIT.saturating_sub(self.queued()),
         }
     }
 

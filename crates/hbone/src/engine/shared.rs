@@ -14,6 +14,7 @@ use http::{Request, Response};
 use parking_lot::{Mutex, MutexGuard};
 use tokio::net::TcpStream;
 
+use super::path::PathMonitor;
 use super::send_buffer::SendBuffer;
 use super::session::{RecvState, ResetCause, SendState, Session, Slot};
 use crate::chunks::Chunks;
@@ -26,6 +27,9 @@ const SEND_QUANTUM: std::ops::RangeInclusive<usize> = 16 * 1024..=256 * 1024;
 
 /// Bytes that all waiting streams queue together in one round-robin cycle, within the limits of [`SEND_QUANTUM`].
 const ROUND_BYTES: usize = 2 * 1024 * 1024;
+
+/// On a congested tunnel, a stream that has last sent less than this may send as much ahead of the waiting ones.
+const SMALL_SEND: usize = 4 * 1024;
 
 /// Cloneable handle to a tunnel's shared state.
 #[derive(Clone)]
@@ -54,6 +58,7 @@ pub(crate) struct TunnelCore {
     contenders: usize,
     /// Number of reads that returned data.
     pub(super) read_count: u64,
+    pub(super) path: PathMonitor,
 }
 
 /// Per-stream state stored in the session.
@@ -72,6 +77,8 @@ pub(crate) struct StreamData {
     queue_state: QueueState,
     /// The driver iteration in which the stream last queued data.
     sent_in: u32,
+    /// It then queued at least [`SMALL_SEND`].
+    is_bulk: bool,
 }
 
 /// A notification other than data, from the driver to a stream's owner.
@@ -143,6 +150,7 @@ impl TunnelHandle {
             iteration: 1,
             contenders: 0,
             read_count: 0,
+            path: PathMonitor::new(Instant::now()),
         })))
     }
 
@@ -201,6 +209,11 @@ impl TunnelHandle {
     /// Changes whenever data is received from the peer.
     pub(crate) fn read_count(&self) -> u64 {
         self.lock().read_count
+    }
+
+    /// When the network last limited the tunnel.
+    pub(crate) fn congested_at(&self) -> Option<Instant> {
+        self.lock().path.congested_at
     }
 
     /// Sends a request.
@@ -279,6 +292,11 @@ impl TunnelCore {
             data.queue_state = QueueState::NotQueued;
             return Poll::Ready(capacity);
         }
+
+        let ahead = self.out.reserve_capacity().min(window).min(SMALL_SEND);
+        if ahead > 0 && !data.is_bulk && data.queue_state == QueueState::NotQueued {
+            return Poll::Ready(ahead);
+        }
         register(&mut data.sender, cx);
         if window > 0 {
             match std::mem::replace(&mut data.queue_state, QueueState::Waiting) {
@@ -291,7 +309,8 @@ impl TunnelCore {
     }
 
     fn quantum(&self) -> usize {
-        (ROUND_BYTES / self.contenders.max(1)).clamp(*SEND_QUANTUM.start(), *SEND_QUANTUM.end())
+        let share = (ROUND_BYTES / self.contenders.max(1)).min(self.out.limit() / 2);
+        share.clamp(*SEND_QUANTUM.start(), *SEND_QUANTUM.end())
     }
 
     /// Queues up to `max` bytes from `read` and wakes the driver to send them.
@@ -303,7 +322,8 @@ impl TunnelCore {
     ) -> io::Result<usize> {
         let count = self.session.send(slot, max, &mut self.out, read)?;
         if count > 0 {
-            self.session.entry(slot).data.sent_in = self.iteration;
+            let data = &mut self.session.entry(slot).data;
+            (data.sent_in, data.is_bulk) = (self.iteration, count >= SMALL_SEND);
             self.wake_driver();
         }
         Ok(count)

@@ -32,6 +32,11 @@ use crate::suspended::{
 
 /// What a tunnel runs over.
 pub(crate) trait Transport: AsyncRead + AsyncWrite + Unpin {
+    /// Its socket, if it has one of its own.
+    fn socket(&self) -> Option<&TcpStream> {
+        None
+    }
+
     /// Duplicates the socket. Fails if there is none.
     fn duplicate_socket(&mut self) -> io::Result<OwnedFd> {
         Err(io::ErrorKind::Unsupported.into())
@@ -39,6 +44,10 @@ pub(crate) trait Transport: AsyncRead + AsyncWrite + Unpin {
 }
 
 impl Transport for TcpStream {
+    fn socket(&self) -> Option<&TcpStream> {
+        Some(self)
+    }
+
     fn duplicate_socket(&mut self) -> io::Result<OwnedFd> {
         self.as_fd().try_clone_to_owned()
     }

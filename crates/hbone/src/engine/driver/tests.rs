@@ -217,3 +217,5 @@ async fn end_stream_defers_the_write_by_at_most_one_iteration() {
     }
     assert_eq!(deferred, [true, false]);
 }
+
+impl Transport for DuplexStream {}

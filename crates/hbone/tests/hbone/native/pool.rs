@@ -235,6 +235,58 @@ async fn a_full_tunnel_adds_another_and_stream_slots_are_reused() {
     assert_eq!((mesh.dial.count(), mesh.pool.streams()), (2, 0));
 }
 
+async fn spreading_mesh(pool_max_tunnels: usize) -> Mesh {
+    Mesh::with(Config {
+        pool_always_spreads: true,
+        pool_max_tunnels,
+        ..config()
+    })
+    .await
+}
+
+#[tokio::test]
+async fn spread_streams_get_sixteen_tunnels_and_half_of_the_pool_at_most() {
+    for (pool_max_tunnels, expected) in [(500, 16), (8, 4)] {
+        let (mesh, target) = (spreading_mesh(pool_max_tunnels).await, echo().await);
+        let mut streams = Vec::new();
+        for _ in 0..40 {
+            streams.push(soon(mesh.open(target)).await.unwrap());
+        }
+        assert_eq!(
+            (mesh.dial.count(), mesh.pool.tunnels()),
+            (expected, expected)
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_spread_burst_stays_within_the_bound_and_empty_tunnels_are_reused() {
+    let (mesh, target) = (spreading_mesh(500).await, echo().await);
+    for _ in 0..3 {
+        drop(soon(mesh.open(target)).await.unwrap());
+    }
+    assert_eq!(mesh.dial.count(), 1);
+
+    let burst = soon(join_all((0..40).map(|_| mesh.open(target)))).await;
+
+    assert!(burst.iter().all(Result::is_ok));
+    assert_eq!(mesh.dial.count(), 16);
+}
+
+#[tokio::test]
+async fn a_stream_shares_a_tunnel_if_its_own_is_refused_or_not_answered() {
+    let (mesh, target) = (spreading_mesh(500).await, echo().await);
+    let _first = soon(mesh.open(target)).await.unwrap();
+    let ((_reserved, refusing), (_listener, silent)) = (reserve_port(), listen().await);
+
+    for (dials, address) in [(2, refusing), (3, silent)] {
+        *mesh.dial.redirect_to.lock().unwrap() = Some(address);
+        let (_stream, info) = soon(mesh.open(target)).await.unwrap();
+        assert!(info.reused);
+        assert_eq!(mesh.dial.count(), dials);
+    }
+}
+
 #[tokio::test]
 async fn the_peers_stream_limit_is_respected() {
     let server = Config {
