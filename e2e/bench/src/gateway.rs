@@ -45,8 +45,7 @@ pub(crate) struct GatewayArgs {
     save: Option<PathBuf>,
 }
 
-/// Runs the benchmark and prints the results. Returns whether there were no errors and, in a release build, all goals
-/// are met.
+/// Runs the benchmark and prints the results. Returns whether there were no errors.
 pub(super) fn run(args: &GatewayArgs, environment: &Environment) -> Result<bool> {
     let filter = args.cases.as_deref().unwrap_or_default();
     let cases: Vec<Case> = Case::all()

@@ -56,8 +56,7 @@ pub(crate) struct WaypointArgs {
     linkerd: bool,
 }
 
-/// Runs the benchmark and prints the results. Returns whether there were no errors and, in a release build, all goals
-/// are met.
+/// Runs the benchmark and prints the results. Returns whether there was no error and no regression from the baseline.
 pub(super) fn run(args: &WaypointArgs, environment: &Environment) -> Result<bool> {
     ensure!(
         !args.connections.is_empty(),

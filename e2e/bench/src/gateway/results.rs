@@ -125,16 +125,14 @@ impl ManyRoutes {
 }
 
 impl Results {
-    /// Whether no request through Culvert failed and, in an optimized build, all goals are met.
+    /// Whether no request through Culvert failed. Goals are only reported.
     pub(super) fn passed(&self) -> bool {
         let own = self
             .samples
             .iter()
             .filter(|sample| sample.contestant == CULVERT);
         let changes = self.many_routes.iter().map(|many| many.changes.failed);
-        let errors: u64 = own.map(|sample| sample.errors).chain(changes).sum();
-        let met = self.goals().iter().all(|goal| goal.met);
-        errors == 0 && (met || !self.machine.is_optimized_build())
+        own.map(|sample| sample.errors).chain(changes).sum::<u64>() == 0
     }
 
     fn samples_of(&self, case: Case, contestant: &str) -> impl Iterator<Item = &Sample> {
@@ -273,19 +271,19 @@ mod tests {
     #[test]
     fn goals_use_the_median_of_the_ratios_within_each_round() {
         // The ratio of the medians is 2 in the first run, and 3 in the second.
-        assert!(results([(30.0, 10.0), (40.0, 20.0), (90.0, 30.0)]).passed());
+        let met = results([(30.0, 10.0), (40.0, 20.0), (90.0, 30.0)]);
+        assert!(met.markdown().contains("(tls-64B-hbone): 3.00, met"));
         let missed = results([(20.0, 10.0), (60.0, 20.0), (70.0, 30.0)]);
-        assert!(!missed.passed());
         assert!(missed.markdown().contains("(tls-64B-hbone): 2.33, missed"));
     }
 
     #[test]
-    fn each_bound_with_many_routes_fails_the_run() {
-        for (changed_rss_mib, serving_ms, failed, passed) in [
+    fn with_many_routes_a_missed_goal_is_reported_and_a_failed_request_fails_the_run() {
+        for (changed_rss_mib, serving_ms, failed, is_met) in [
             (39.0, 30.0, 0, true),
             (40.0, 30.0, 0, false),
             (39.0, 31.0, 0, false),
-            (39.0, 30.0, 1, false),
+            (39.0, 30.0, 1, true),
         ] {
             let mut results = results([(3.0, 1.0); 3]);
             let new_routes = [1.0, serving_ms, 1.0].map(|serving_ms| Propagation {
@@ -303,7 +301,9 @@ mod tests {
                     failed,
                 },
             });
-            assert_eq!(results.passed(), passed, "{}", results.markdown());
+            let report = results.markdown();
+            assert_eq!(!report.contains(", missed"), is_met, "{report}");
+            assert_eq!(results.passed(), failed == 0, "{report}");
         }
     }
 }

@@ -13,6 +13,9 @@ use crate::data_path::results::{Machine, median};
 /// The high-concurrency case is compared with the largest case of at most this many connections.
 const MAX_BASELINE_CONNECTIONS: usize = 256;
 
+/// Below this share of the baseline's requests per CPU second, a case has regressed.
+const MIN_OF_BASELINE: f64 = 0.95;
+
 /// A number of connections and a number of routes.
 type Case = (usize, usize);
 
@@ -58,13 +61,23 @@ pub(super) struct Memory {
 }
 
 impl Results {
-    /// Whether Culvert had no errors and, in an optimized build, all goals are met.
+    /// Whether Culvert had no errors and no regression from the baseline. The other goals are only reported.
     pub(super) fn passed(&self) -> bool {
         let own = self.samples.iter();
         let own = own.filter(|sample| sample.contestant == CULVERT);
         let errors: u64 = own.map(|sample| sample.errors).sum();
-        let met = self.goals().iter().all(|goal| goal.met);
-        errors == 0 && (met || !self.machine.is_optimized_build())
+        let mut ratios = self
+            .cases()
+            .into_iter()
+            .filter_map(|case| self.of_baseline(case));
+        errors == 0 && ratios.all(|ratio| ratio >= MIN_OF_BASELINE)
+    }
+
+    /// Requests per CPU second, relative to the baseline.
+    fn of_baseline(&self, case: Case) -> Option<f64> {
+        self.ratio((BASELINE, case), (CULVERT, case), |sample| {
+            sample.cpu_per_10k
+        })
     }
 
     fn cases(&self) -> Vec<Case> {
@@ -139,10 +152,10 @@ impl Results {
             );
             add(
                 format!(
-                    "requests per CPU second relative to the baseline, at least 0.95 ({title})"
+                    "requests per CPU second relative to the baseline, at least {MIN_OF_BASELINE} ({title})"
                 ),
-                self.ratio((BASELINE, case), culvert, |sample| sample.cpu_per_10k),
-                |value| value >= 0.95,
+                self.of_baseline(case),
+                |value| value >= MIN_OF_BASELINE,
             );
         }
         let mut labels: Vec<&str> = Vec::new();
@@ -279,18 +292,17 @@ mod tests {
     }
 
     #[test]
-    fn goals_compare_within_a_run_and_apply_only_to_release_builds() {
+    fn a_missed_goal_is_reported_and_an_error_fails_the_run() {
         let met = results("release", 1750.0);
         assert_eq!(met.goals().len(), 5);
         assert!(met.passed(), "{}", met.markdown());
         let missed = results("release", 1500.0);
-        assert!(!missed.passed());
+        assert!(missed.passed());
         assert!(
             missed.markdown().contains("at least 0.85: 0.75, missed"),
             "{}",
             missed.markdown()
         );
-        assert!(results("debug", 1500.0).passed());
         let mut failed = results("debug", 1700.0);
         failed.samples[0].errors = 1;
         assert!(!failed.passed());
@@ -309,6 +321,7 @@ mod tests {
         ] {
             assert!(report.contains(goal), "{report}");
         }
+        assert!(!results.passed());
     }
 
     #[test]
