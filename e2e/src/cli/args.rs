@@ -108,7 +108,7 @@ pub(super) enum CliCommand {
     Start { name: String },
     /// Impair the link between the nodes until standard input closes; each input line replaces the settings
     #[command(
-        after_help = "Settings: delay=20ms,jitter=5ms,loss=1%,reorder=2%,rate=50mbit,mtu=1400,seed=7 (any of them)\nExample:\n  e2e link delay=20ms,loss=1%     (Ctrl-D restores the normal link)"
+        after_help = "Settings: delay=20ms,jitter=5ms,loss=1%,reorder=2%,rate=50mbit,flow-rate=10mbit,mtu=1400,seed=7 (any of them)\nExample:\n  e2e link delay=20ms,loss=1%     (Ctrl-D restores the normal link)"
     )]
     Link { settings: LinkConfig },
     /// Cut two clusters off from each other: packets to the other's pods and load balancers are dropped silently

@@ -18,6 +18,8 @@ pub struct LinkConfig {
     pub reorder: f64,
     /// Bits per second. Packets that would queue for longer than [`MAX_QUEUE_DELAY`] are dropped.
     pub rate: Option<u64>,
+    /// The same for each flow, as clouds have it.
+    pub flow_rate: Option<u64>,
     /// Maximum packet size in bytes.
     pub mtu: u32,
     /// Seed of the random number generator.
@@ -38,6 +40,7 @@ impl Default for LinkConfig {
             loss: 0.0,
             reorder: 0.0,
             rate: None,
+            flow_rate: None,
             mtu: 1500,
             seed: 1,
         }
@@ -79,6 +82,10 @@ impl FromStr for LinkConfig {
                     config.rate =
                         Some(parse_rate(value).ok_or_else(|| invalid("not a rate like 50mbit"))?);
                 }
+                "flow-rate" => {
+                    config.flow_rate =
+                        Some(parse_rate(value).ok_or_else(|| invalid("not a rate like 50mbit"))?);
+                }
                 "mtu" => {
                     // 1280 is the minimum MTU of IPv6 (RFC 8200 section 5).
                     let mtu = value.parse().ok().filter(|mtu| (1280..=9000).contains(mtu));
@@ -87,7 +94,7 @@ impl FromStr for LinkConfig {
                 "seed" => config.seed = value.parse().map_err(|_| invalid("not a number"))?,
                 other => {
                     return Err(format!(
-                        "unknown link setting `{other}`; expected one of: delay, jitter, loss, reorder, rate, mtu, seed"
+                        "unknown link setting `{other}`; expected one of: delay, jitter, loss, reorder, rate, flow-rate, mtu, seed"
                     ));
                 }
             }
@@ -134,10 +141,12 @@ impl fmt::Display for LinkConfig {
             self.mtu,
             self.seed
         )?;
-        match self.rate {
-            Some(rate) => write!(f, ",rate={}kbit", rate / 1000),
-            None => Ok(()),
+        for (name, rate) in [("rate", self.rate), ("flow-rate", self.flow_rate)] {
+            if let Some(rate) = rate {
+                write!(f, ",{name}={}kbit", rate / 1000)?;
+            }
         }
+        Ok(())
     }
 }
 
@@ -148,7 +157,7 @@ mod tests {
     #[test]
     fn config_parses_and_round_trips() {
         let config: LinkConfig =
-            "delay=20ms,jitter=500us, loss=1%,reorder=0.5%,rate=50mbit,mtu=1400,seed=7"
+            "delay=20ms,jitter=500us, loss=1%,reorder=0.5%,rate=50mbit,flow-rate=5mbit,mtu=1400,seed=7"
                 .parse()
                 .unwrap();
         let expected = LinkConfig {
@@ -157,6 +166,7 @@ mod tests {
             loss: 0.01,
             reorder: 0.005,
             rate: Some(50_000_000),
+            flow_rate: Some(5_000_000),
             mtu: 1400,
             seed: 7,
         };

@@ -8,7 +8,7 @@
 //! The result is deterministic for the same packets, times and seed.
 
 use std::cmp::Reverse;
-use std::collections::BinaryHeap;
+use std::collections::{BinaryHeap, HashMap};
 use std::time::Duration;
 
 use super::config::{LinkConfig, MAX_QUEUE_DELAY};
@@ -25,6 +25,8 @@ pub(super) struct Shaper {
     rng: SplitMix64,
     /// When the rate limiter will have sent all queued packets.
     free_at: Duration,
+    /// The same for each flow that has queued packets.
+    flows: HashMap<Vec<u8>, Duration>,
     /// Delivery time of the latest in-order packet. Later ones do not arrive before it.
     last_delivery: Duration,
     number: u64,
@@ -46,6 +48,7 @@ impl Shaper {
             config: config.clone(),
             rng: SplitMix64::new(config.seed, direction),
             free_at: Duration::ZERO,
+            flows: HashMap::new(),
             last_delivery: Duration::ZERO,
             number: 0,
             bytes: 0,
@@ -70,15 +73,10 @@ impl Shaper {
         if lost < self.config.loss || self.bytes + bytes.len() > MAX_BYTES_IN_FLIGHT {
             return;
         }
-        let mut departure = now;
-        if let Some(rate) = self.config.rate {
-            let start = now.max(self.free_at);
-            if start > now + MAX_QUEUE_DELAY {
-                return;
-            }
-            departure = start + Duration::from_secs_f64(bytes.len() as f64 * 8.0 / rate as f64);
-            self.free_at = departure;
-        }
+        let Some(departure) = pass_queue(&mut self.free_at, self.config.rate, now, bytes.len())
+        else {
+            return;
+        };
         let arrival = departure + self.config.delay + self.config.jitter.mul_f64(jitter);
         let deliver_at = if reordered < self.config.reorder {
             arrival
@@ -89,6 +87,10 @@ impl Shaper {
             self.last_delivery = self.last_delivery.max(arrival);
             self.last_delivery
         };
+        // Last, so that the queue of one flow delays no other.
+        let Some(deliver_at) = self.pass_flow_queue(deliver_at, &bytes) else {
+            return;
+        };
         self.bytes += bytes.len();
         self.in_flight.push(Reverse(Packet {
             deliver_at,
@@ -96,6 +98,28 @@ impl Shaper {
             bytes,
         }));
         self.number += 1;
+    }
+
+    fn pass_flow_queue(&mut self, arrival: Duration, packet: &[u8]) -> Option<Duration> {
+        if self.config.flow_rate.is_none() {
+            return Some(arrival);
+        }
+
+        // The addresses and ports, in a packet without options or extension headers.
+        let is_ipv6 = packet.first().is_some_and(|first| first >> 4 == 6);
+        let flow = packet
+            .get(if is_ipv6 { 8..44 } else { 12..24 })
+            .unwrap_or_default();
+        if !self.flows.contains_key(flow) {
+            self.flows.retain(|_, free_at| *free_at > arrival);
+            self.flows.insert(flow.to_vec(), arrival);
+        }
+        pass_queue(
+            self.flows.get_mut(flow)?,
+            self.config.flow_rate,
+            arrival,
+            packet.len(),
+        )
     }
 
     /// Returns the next packet whose delivery time has passed.
@@ -114,6 +138,21 @@ impl Shaper {
             .peek()
             .map(|Reverse(packet)| packet.deliver_at)
     }
+}
+
+/// When a packet leaves a queue that sends at `rate`. `None` if the queue is full.
+fn pass_queue(
+    free_at: &mut Duration,
+    rate: Option<u64>,
+    arrival: Duration,
+    bytes: usize,
+) -> Option<Duration> {
+    let Some(rate) = rate else {
+        return Some(arrival);
+    };
+    let start = Some(arrival.max(*free_at)).filter(|start| *start <= arrival + MAX_QUEUE_DELAY)?;
+    *free_at = start + Duration::from_secs_f64(bytes as f64 * 8.0 / rate as f64);
+    Some(*free_at)
 }
 
 /// A PRNG with the same output on every machine (splitmix64).
@@ -177,6 +216,19 @@ mod tests {
         for (number, at) in arrived {
             assert_eq!(at, MS * (u32::from(number) + 20));
         }
+    }
+
+    #[test]
+    fn each_flow_has_a_queue_of_its_own() {
+        let mut shaper = Shaper::new(&"flow-rate=8mbit".parse().unwrap(), 0);
+        for flow in [1, 1, 1, 2] {
+            shaper.enqueue(Duration::ZERO, vec![flow; 1000]);
+        }
+
+        let arrived = [1, 2, 3]
+            .map(|at| Vec::from_iter(std::iter::from_fn(|| Some(shaper.dequeue(MS * at)?[0]))));
+
+        assert_eq!(arrived, [vec![1, 2], vec![1], vec![1]]);
     }
 
     #[test]
