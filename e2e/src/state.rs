@@ -134,6 +134,11 @@ impl StateDir {
         self.logs().join(format!("{name}.log"))
     }
 
+    /// Has a line for each CNI ADD, with the pod and the seconds that its plugins took.
+    pub fn cni_log(&self) -> PathBuf {
+        self.root.join("cni-calls")
+    }
+
     pub fn record(&self) -> PathBuf {
         self.root.join("lab.json")
     }

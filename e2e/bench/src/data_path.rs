@@ -11,6 +11,8 @@ mod cases;
 mod cpu_ratios;
 mod envoy;
 pub(super) mod fixture;
+pub(crate) mod full_node;
+pub(crate) mod links;
 pub(crate) mod load;
 pub(crate) mod network_policies;
 mod plot;

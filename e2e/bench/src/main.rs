@@ -74,6 +74,9 @@ enum Workload {
     /// Run one benchmark workload and report the result as JSON; run it in a pod
     #[command(name = "bench-load", hide = true)]
     Load(load::LoadArgs),
+    /// Run the transfers of `bench links` and report the result as JSON; run it in a pod
+    #[command(name = "bench-transfers", hide = true)]
+    Transfers(load::transfers::TransfersArgs),
     /// The programs of `bench udp`; run them in a pod
     #[command(name = "bench-udp", hide = true, subcommand)]
     Udp(udp::programs::Program),
@@ -86,6 +89,9 @@ impl Workload {
             Self::Serve => cli::runtime()?.block_on(cli::local(load::serve())),
             Self::Relay => relay::run(),
             Self::Udp(program) => program.run(),
+            Self::Transfers(args) => {
+                cli::runtime()?.block_on(cli::local(load::transfers::run(args)))
+            }
             Self::Load(args) => cli::runtime()?.block_on(cli::local(load::run(args))),
         }
     }
@@ -115,6 +121,16 @@ enum Bench {
         after_help = "Examples:\n  e2e bench control-plane --bin-dir target/release\n  e2e bench control-plane --api-server --pods 10000 --clients 200"
     )]
     ControlPlane(control_plane::ControlPlaneArgs),
+    /// Measure a node with 250 pods: a CNI ADD, idle CPU time, recovery after a ztunnel crash, and a noisy neighbour
+    #[command(
+        after_help = "Examples:\n  e2e bench full-node\n  e2e bench full-node --ztunnel /path/to/istio-ztunnel --rounds 5"
+    )]
+    FullNode(data_path::full_node::FullNodeArgs),
+    /// Compare transfers and round trips with those outside the mesh, on links with delay, loss or a limit for each flow
+    #[command(
+        after_help = "Examples:\n  e2e bench links --rounds 3\n  e2e bench links --links delay=20ms,loss=1% --loads up --hop to-waypoint"
+    )]
+    Links(data_path::links::LinksArgs),
     /// Compare the CPU time of a new connection with 1,000 NetworkPolicies and with none
     NetworkPolicy(data_path::RoundsArgs),
     /// Compare UDP in tunnels with a pair of plain relays: datagrams per CPU second, and added latency
@@ -137,6 +153,8 @@ impl Bench {
             Self::GatewayRoutes(args) => gateway::routes::run(args),
             Self::Instructions(args) => instructions::run(args, environment),
             Self::ControlPlane(args) => control_plane::run(args, environment),
+            Self::FullNode(args) => data_path::full_node::run(args, environment),
+            Self::Links(args) => data_path::links::run(args, environment),
             Self::NetworkPolicy(args) => data_path::network_policies::run(args, environment),
             Self::Udp(args) => udp::run(args, environment),
             Self::Store(args) => store::run(args, environment),

@@ -4,6 +4,7 @@
 //! The lab has its own pid namespace. This module uses host pids, so nothing has to run inside the lab.
 
 use std::path::Path;
+use std::time::Duration;
 
 use anyhow::{Context as _, Result, bail, ensure};
 use nix::sys::signal::{Signal, kill};
@@ -123,6 +124,14 @@ impl LabProcess {
                 Ok(())
             },
         )
+    }
+
+    /// The time since it started, in the kernel's steps of 10 ms.
+    pub fn age(&self) -> Result<Duration> {
+        let uptime = std::fs::read_to_string("/proc/uptime")?;
+        let uptime: f64 = uptime.split(' ').next().unwrap_or_default().parse()?;
+        let started = self.started as f64 / 100.0;
+        Ok(Duration::from_secs_f64((uptime - started).max(0.0)))
     }
 
     /// The number of open file descriptors.

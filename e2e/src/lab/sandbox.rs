@@ -247,6 +247,8 @@ impl SandboxRuntime {
                 .map(drop)
         })
         .await?;
+
+        let started = std::time::Instant::now();
         for plugin in sandbox.plugins.clone() {
             sandbox.result = match sandbox.host {
                 Some(host) if plugin["type"] == PRIMARY_PLUGIN => {
@@ -258,6 +260,15 @@ impl SandboxRuntime {
                     .with_context(|| format!("{} returned no result for ADD", plugin["type"]))?,
             };
         }
+        let line = format!("ADD {} {}\n", sandbox.pod, started.elapsed().as_secs_f64());
+        let log = std::fs::File::options()
+            .append(true)
+            .create(true)
+            .open(self.state.cni_log());
+        // Only a benchmark reads it, and some tests fill the disk.
+        let _unwritten =
+            log.and_then(|mut log| std::io::Write::write_all(&mut log, line.as_bytes()));
+
         match sandbox.host {
             Some(host) => Ok(self.pod_range.pod(host)),
             None => sandbox.addresses(self.ip_family),

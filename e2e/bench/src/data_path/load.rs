@@ -6,6 +6,7 @@
 
 pub(crate) mod requests;
 mod server;
+pub(crate) mod transfers;
 
 use std::net::SocketAddr;
 use std::time::{Duration, Instant};

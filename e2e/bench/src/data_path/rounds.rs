@@ -17,7 +17,7 @@ pub(crate) struct RoundsArgs {
     pub(super) rounds: usize,
     /// Duration of each case, per contestant and round
     #[arg(long, default_value_t = 2.0)]
-    seconds: f64,
+    pub(super) seconds: f64,
     /// Use the binaries in this directory instead of building them
     #[arg(long, value_name = "DIR")]
     bin_dir: Option<PathBuf>,
@@ -25,13 +25,26 @@ pub(crate) struct RoundsArgs {
 
 impl RoundsArgs {
     pub(super) fn bin_dir(&self, environment: &Environment) -> Result<PathBuf> {
+        self.bin_dir_with(&[], environment)
+    }
+
+    /// With further binaries than the mesh's.
+    pub(super) fn bin_dir_with(
+        &self,
+        others: &[&str],
+        environment: &Environment,
+    ) -> Result<PathBuf> {
         ensure!(
             self.rounds > 0 && self.seconds > 0.0,
             "--rounds and --seconds must be greater than 0"
         );
         match &self.bin_dir {
             Some(dir) => Ok(dir.canonicalize()?),
-            None => binaries::build(environment, &std::env::current_exe()?),
+            None => binaries::build_only(
+                &[&binaries::BINARIES, others].concat(),
+                environment,
+                &std::env::current_exe()?,
+            ),
         }
     }
 

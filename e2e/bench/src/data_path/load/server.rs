@@ -10,7 +10,7 @@ use tokio::net::{TcpListener, TcpStream};
 
 use super::{
     BULK_PORT, CHUNK_SIZE, ECHO_PORT, HTTP_PORT, REQUEST, REQUESTS_PORT, UP, requests, response,
-    set_sysctls,
+    set_sysctls, transfers,
 };
 use e2e::host::stdin_watch::stdin_closed;
 
@@ -53,6 +53,7 @@ pub(crate) async fn serve() -> Result<()> {
 pub(super) async fn bulk(mut socket: TcpStream) -> std::io::Result<()> {
     let mut block = vec![0; CHUNK_SIZE];
     match socket.read_u8().await? {
+        transfers::TIMED_UP => transfers::receive(socket).await,
         UP => {
             let mut total = 0u64;
             loop {
