@@ -3,14 +3,23 @@
 //! tables, so no query is sent.
 
 use std::io;
-use std::net::SocketAddr;
+use std::net::{Ipv4Addr, SocketAddr};
 
 use capture::contract::{DNS_PORT, ENTRY_UDP_PORT, INBOUND_HBONE_PORT, UDP_PORTS};
+use capture::listener_lookup::ListenerLookup;
 use capture::socket_table::{tcp_listeners, udp_listeners, udp_sockets};
 
 /// Whether the DNS port has both a UDP and a TCP listener.
 pub(crate) fn has_dns() -> io::Result<bool> {
-    Ok(has_port(&udp_listeners()?, DNS_PORT) && has_port(&tcp_listeners()?, DNS_PORT))
+    Ok(has_port(&udp_listeners()?, DNS_PORT) && has_tcp_listener(DNS_PORT)?)
+}
+
+/// Reading the TCP table walks the connections of the whole node, so a lookup comes first. It needs the module `tcp_diag`.
+fn has_tcp_listener(port: u16) -> io::Result<bool> {
+    const LOOPBACK_INDEX: u32 = 1;
+    let address = (Ipv4Addr::LOCALHOST, port).into();
+    let found = ListenerLookup::open().and_then(|lookup| lookup.finds(address, LOOPBACK_INDEX));
+    Ok(found.unwrap_or(false) || has_port(&tcp_listeners()?, port))
 }
 
 pub(crate) fn has_hbone() -> io::Result<bool> {
