@@ -12,6 +12,7 @@
 //! The headers that rules write for the upstream are removed first, so that clients cannot spoof them.
 
 mod locations;
+mod signatures;
 mod verify;
 
 use std::collections::{HashMap, HashSet};
@@ -27,6 +28,7 @@ use proto::waypoint as wire;
 use serde_json::{Map, Value};
 
 use self::locations::{ExtractedJwt, JwtLocations};
+use self::signatures::KeySet;
 use self::verify::Budget;
 pub use self::verify::JwtError;
 use crate::validate;
@@ -45,7 +47,7 @@ pub struct JwtRule {
     issuer: Box<str>,
     /// The JWT must have one of these, without scheme and last slash; if empty, any audience is accepted.
     audiences: HashSet<Box<str>>,
-    keys: Result<Arc<Jwks>, String>,
+    keys: Result<Arc<KeySet>, String>,
     /// Identifies the fetch that its keys come from; empty if they are not fetched.
     keys_source: Box<str>,
     /// When a control plane read the keys from that source. The epoch if it has not.
@@ -103,7 +105,7 @@ impl JwtRule {
                 .iter()
                 .map(|audience| verify::bare_audience(audience).into())
                 .collect(),
-            keys: parse_keys(rule).map(Arc::new),
+            keys: parse_keys(rule).map(KeySet::new).map(Arc::new),
             keys_source: rule.keys_source.as_str().into(),
             // A time in the future would keep these keys past their revocation.
             keys_read_at: UNIX_EPOCH + Duration::from_millis(rule.keys_read_at).min(now),
@@ -125,7 +127,7 @@ impl JwtRule {
     pub fn problems(&self) -> impl Iterator<Item = String> {
         let (resource, issuer) = (&self.resource, &self.issuer);
         let problems = match &self.keys {
-            Ok(keys) => keys.skipped(),
+            Ok(keys) => keys.jwks.skipped(),
             Err(problem) => std::slice::from_ref(problem),
         };
         problems.iter().map(move |cause| {

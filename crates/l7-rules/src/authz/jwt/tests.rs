@@ -543,3 +543,27 @@ fn the_headers_that_are_written_for_one_request_are_limited() {
         );
     }
 }
+
+#[test]
+fn a_remembered_signature_makes_no_other_request_valid() {
+    let issuer = Issuer::new("login");
+    let token = issuer.token(json!({}));
+    let rule = JwtRule::compile(&issuer.rule()).unwrap();
+    let check = |rule: &JwtRule, token: &str, now| {
+        let mut head = head("/", &[("authorization", &format!("Bearer {token}"))]);
+        authenticate([rule].into_iter(), &mut head, now).map(|jwt| jwt.is_some())
+    };
+    assert_eq!(check(&rule, &token, NOW), Ok(true));
+    assert_eq!(check(&rule, &token, NOW), Ok(true));
+
+    assert_eq!(check(&rule, &token, NOW + 3600), Err(JwtError::Expired));
+
+    let rotated = JwtRule::compile(&Issuer::new("login").rule()).unwrap();
+    let signature = token.rsplit_once('.').unwrap().1;
+    let other = issuer.token(json!({"sub": "admin"}));
+    let forged = format!("{}.{signature}", other.rsplit_once('.').unwrap().0);
+    for _ in 0..2 {
+        assert_eq!(check(&rotated, &token, NOW), Err(JwtError::Signature));
+        assert_eq!(check(&rule, &forged, NOW), Err(JwtError::Signature));
+    }
+}

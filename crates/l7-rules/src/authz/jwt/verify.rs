@@ -123,9 +123,9 @@ pub(super) fn verify(
     let keys = rule.keys.as_ref().map_err(|_| JwtError::JwksUnavailable)?;
     let id = header.get("kid").and_then(Value::as_str);
     let mut error = JwtError::NoMatchingKey;
-    for key in keys.candidates(algorithm, id) {
+    for key in keys.jwks.candidates(algorithm, id) {
         budget.check_signature()?;
-        if key.verifies(algorithm, signed, &signature) {
+        if keys.has_signed(token, || key.verifies(algorithm, signed, &signature)) {
             return Ok(claims);
         }
         error = JwtError::Signature;
