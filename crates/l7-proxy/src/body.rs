@@ -3,6 +3,7 @@
 
 pub(crate) mod compressed;
 pub(crate) mod grpc_messages;
+pub(crate) mod joined;
 pub(crate) mod replay;
 pub(crate) mod timer;
 

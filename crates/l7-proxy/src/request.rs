@@ -46,6 +46,7 @@ use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
 use hyper::body::{Body as _, Incoming};
 use hyper::upgrade::OnUpgrade;
 use l7_rules::authz::jwt::VerifiedJwt;
+use l7_rules::detect::HttpVersion;
 use l7_rules::gateway::MatchedRoute;
 use l7_rules::gateway::headers::remove_untrusted;
 use l7_rules::route::session::UnixTime;
@@ -66,6 +67,7 @@ pub(crate) use self::simulate::simulate;
 use self::target::{CurrentPort, UpstreamTarget};
 use self::upgrade::UpgradeRequest;
 use self::uri::{NormalizedUri, normalize_uri};
+use crate::body::joined::Joined;
 use crate::body::{AnyBody, RequestBody, Source};
 use crate::downstream::{DownstreamConnection, DownstreamPeer};
 use crate::policy::request_rules::Credentials;
@@ -650,6 +652,9 @@ impl<'c> RequestContext<'c> {
             )),
             (None, _) => Ok(Forwarded::Response(
                 response.map(|()| match upstream.trailer_reader.take() {
+                    None if upstream.version == HttpVersion::Http2 => {
+                        crate::body::streamed(Joined::new(body))
+                    }
                     None => crate::body::streamed(body),
                     Some(reader) => reader.into_body(body),
                 }),

@@ -5,6 +5,7 @@ use http::Request;
 use parking_lot::Mutex;
 
 use crate::body;
+use crate::body::joined::Joined;
 use crate::body::replay::Replay;
 use crate::body::{AnyBody, RequestBody};
 
@@ -42,12 +43,16 @@ impl RetryBody {
                 }
             });
         }
+        let body = match request.version() {
+            http::Version::HTTP_2 => body::streamed(Joined::new(body)),
+            _ => body::streamed(body),
+        };
         let (replay, body) = match replay_limit {
             Some(limit) => {
-                let (replay, body) = Replay::new(body::streamed(body), limit);
+                let (replay, body) = Replay::new(body, limit);
                 (Some(replay), body)
             }
-            None => (None, body::streamed(body)),
+            None => (None, body),
         };
         Self {
             state: State::Unsent(body),
