@@ -5,6 +5,7 @@
 //! connection. A connection that policy no longer allows is closed at once. Clients outside the mesh also have
 //! [`HttpLimits`].
 
+mod batched;
 mod escape;
 mod limits;
 mod rarely_ready;
@@ -32,8 +33,10 @@ use l7_rules::detect;
 use l7_rules::detect::{DetectedProtocol, HttpVersion};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
 use tokio::time::Instant;
+use tokio_util::either::Either;
 use tracing::debug;
 
+use self::batched::Batched;
 use self::limits::{StreamCounts, expiry, head_expiry};
 use self::rarely_ready::rarely_ready;
 pub(crate) use self::stream::linger;
@@ -305,6 +308,11 @@ async fn serve_http2(
     client: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) -> hyper::Result<()> {
     let client = RewindStream::new(prefix, client, None, ReturnSlot::default());
+    // A tunnel batches the writes of its streams itself.
+    let client = match downstream.outside() {
+        Some(_) => Either::Left(Batched::new(client)),
+        None => Either::Right(client),
+    };
     let service_downstream = Arc::clone(downstream);
     let outside =
         outside_limits(downstream).map(|limits| (*limits, Arc::<StreamCounts>::default()));
