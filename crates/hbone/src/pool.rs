@@ -300,7 +300,7 @@ impl Pool {
         };
         let config = &self.0.config;
         if !entry.tunnels.is_empty()
-            && (config.pool_always_spreads || entry.spread.is_needed(&entry.tunnels))
+            && (config.pool_always_spreads || entry.spread.is_needed(key.address, &entry.tunnels))
         {
             // Spreading must not evict the tunnels of other destinations.
             let may_open = may_open_own && entries.tunnels().count() < config.pool_max_tunnels / 2;

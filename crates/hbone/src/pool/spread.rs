@@ -4,6 +4,7 @@
 //! The streams of a tunnel have one congestion window, wait for each other's retransmissions, and are one flow for a cloud's
 //! rate limit. A stream cannot change tunnels, so this helps the streams that are opened after the congestion was seen.
 
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
@@ -26,6 +27,8 @@ const BUSY: Duration = Duration::from_secs(2);
 pub(super) struct Spread {
     /// When the network last limited one of its tunnels, including those that have closed.
     congested_at: Option<Instant>,
+    /// The last result of [`Self::is_needed`].
+    is_active: bool,
     /// Has a further reference for each tunnel that is being opened for one stream.
     connecting: Arc<()>,
 }
@@ -41,10 +44,15 @@ pub(super) enum Choice {
 }
 
 impl Spread {
-    /// Whether the key's streams are spread.
-    pub(super) fn is_needed(&mut self, tunnels: &[Arc<Tunnel>]) -> bool {
+    /// Whether the streams to `peer` are spread.
+    pub(super) fn is_needed(&mut self, peer: SocketAddr, tunnels: &[Arc<Tunnel>]) -> bool {
         tunnels.iter().for_each(|tunnel| self.remember(tunnel));
-        self.congested_at.is_some_and(|at| at.elapsed() < HISTORY)
+        let is_needed = self.congested_at.is_some_and(|at| at.elapsed() < HISTORY);
+        if is_needed && !self.is_active {
+            tracing::info!(%peer, "the network limits a tunnel, so new connections get tunnels of their own");
+        }
+        self.is_active = is_needed;
+        is_needed
     }
 
     pub(super) fn remember(&mut self, tunnel: &Tunnel) {
