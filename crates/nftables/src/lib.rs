@@ -187,7 +187,7 @@ pub fn inspect(tables: &[Table], owned: &[&str]) -> Result<Vec<Drift>, NftError>
 
 /// Which of these tables exist.
 pub fn existing<'a>(names: &[&'a str]) -> Result<Vec<&'a str>, NftError> {
-    let actual = Ruleset::read()?;
+    let actual = Ruleset::read_table_names()?;
     Ok(extra_tables(&[], names, &actual))
 }
 
@@ -214,9 +214,8 @@ pub fn chain_length(table: &str, chain: &str) -> Result<Option<usize>, NftError>
 
 /// Removes the named tables, if they exist.
 pub fn remove(owned: &[&str]) -> Result<(), NftError> {
-    let actual = Ruleset::read()?;
     let mut transaction = Transaction::default();
-    for name in extra_tables(&[], owned, &actual) {
+    for name in existing(owned)? {
         transaction.delete_table(name);
     }
     transaction.commit()

@@ -82,6 +82,15 @@ impl Ruleset {
         Self::read_family(&inet())
     }
 
+    /// Reads the tables of the family `inet` without their contents, which is much cheaper.
+    pub(crate) fn read_table_names() -> Result<Self, NftError> {
+        let mut ruleset = Self::default();
+        ruleset
+            .read_tables(&mut NetlinkSocket::new(), &inet())
+            .map_err(read_error("tables"))?;
+        Ok(ruleset)
+    }
+
     pub(crate) fn read_family(family: &Nfgenmsg) -> Result<Self, NftError> {
         let mut socket = NetlinkSocket::new();
         let mut ruleset = Self::default();
