@@ -49,15 +49,32 @@ pub fn is_configuration(name: &str) -> bool {
 
 /// Copies a plugin unless `target` is already an executable with the same content. Returns whether it did.
 pub fn install_binary(source: &Path, target: &Path) -> Result<bool, FileError> {
-    let desired = fs::read(source).map_err(io_error("reading the plugin binary", source))?;
     let executable =
         fs::metadata(target).is_ok_and(|existing| existing.permissions().mode() & 0o111 != 0);
-    if executable && fs::read(target).is_ok_and(|existing| existing == desired) {
+    if executable && have_same_content(source, target).unwrap_or(false) {
         return Ok(false);
     }
+
+    let desired = fs::read(source).map_err(io_error("reading the plugin binary", source))?;
     // A running binary cannot be overwritten, but it can be replaced by a rename.
     replace(target, &desired, 0o755)?;
     Ok(true)
+}
+
+/// Compares in small parts, because the agents do this periodically with files of several MiB.
+fn have_same_content(first: &Path, second: &Path) -> io::Result<bool> {
+    let mut first = io::BufReader::with_capacity(64 << 10, fs::File::open(first)?);
+    let mut second = io::BufReader::with_capacity(64 << 10, fs::File::open(second)?);
+    loop {
+        let left = io::BufRead::fill_buf(&mut first)?;
+        let right = io::BufRead::fill_buf(&mut second)?;
+        let common = left.len().min(right.len());
+        if common == 0 || left[..common] != right[..common] {
+            return Ok(left == right);
+        }
+        io::BufRead::consume(&mut first, common);
+        io::BufRead::consume(&mut second, common);
+    }
 }
 
 /// Writes a network configuration. An existing file keeps its mode; a new one is readable only by root.
