@@ -29,6 +29,9 @@ use nftables::model::{
 /// A pod with more ports than this gets a chain for each such number of them.
 const PORTS_PER_CHAIN: usize = 32;
 
+/// The pods' dispatch rules are in this many chains, so that a pod that comes or goes replaces only one of them.
+const DISPATCH_CHAINS: u64 = 16;
+
 /// For the pods that share their policies, in each direction.
 const LOGGED_PER_SECOND: u32 = 100;
 
@@ -198,8 +201,8 @@ struct Planner<'c> {
 impl<'c> Planner<'c> {
     /// The chain that sends the packets of each isolated pod to its rules.
     fn dispatch(&mut self, direction: Direction) -> ChainId {
-        let mut rules = Vec::new();
-        let mut by_interface = BTreeMap::new();
+        let mut by_address = BTreeMap::<u64, Vec<Rule>>::new();
+        let mut by_interface = BTreeMap::<u64, BTreeMap<String, Action>>::new();
         for (ip, member) in &self.cluster.pods {
             let Some(local) = &member.local else { continue };
             let isolating = self.cluster.isolating(&member.pod, direction);
@@ -216,24 +219,36 @@ impl<'c> Planner<'c> {
 
             let jump = Action::JumpToGenerated(self.pod_chain(member, &isolating, direction));
             let [from, to] = [Match::Source, Match::Destination].map(|end| end(CmpOp::Eq, *ip));
+            let share = digest(&local.name) % DISPATCH_CHAINS;
+            let rules = by_address.entry(share).or_default();
             // A Service may lead a pod back to itself, which Kubernetes always allows.
             rules.push(Rule::new([from.clone(), to.clone()], Action::Accept));
             match direction {
                 Direction::Ingress => rules.push(Rule::new([to], jump)),
                 Direction::Egress => {
-                    by_interface.extend(local.interface.clone().map(|name| (name, jump.clone())));
+                    if let Some(name) = local.interface.clone() {
+                        by_interface
+                            .entry(share)
+                            .or_default()
+                            .insert(name, jump.clone());
+                    }
                     rules.push(Rule::new([from], jump));
                 }
             }
         }
 
         // A pod can also send from its link-local address, or from any if it is exempt from the source check.
-        rules.extend(
-            by_interface
-                .into_iter()
-                .map(|(name, jump)| Rule::new([Match::InInterface(name)], jump)),
-        );
-        self.plan.table.add_chain(rules)
+        let by_interface = by_interface.into_values().map(|jumps| {
+            let rule = |(name, jump)| Rule::new([Match::InInterface(name)], jump);
+            jumps.into_iter().map(rule).collect()
+        });
+
+        let table = &mut self.plan.table;
+        let chains = by_address.into_values().chain(by_interface);
+        let jumps =
+            chains.map(|rules| Rule::new([], Action::JumpToGenerated(table.add_chain(rules))));
+        let jumps = jumps.collect();
+        table.add_chain(jumps)
     }
 
     fn pod_chain(
