@@ -307,10 +307,13 @@ impl Agent {
         self.scan_for_sandboxes().await;
         loop {
             self.polled_at = Instant::now();
-            let Some(step) = self.parts.state.next_step(self.polled_at) else {
+            let steps = self.parts.state.next_steps(self.polled_at);
+            if steps.is_empty() {
                 break;
-            };
-            self.execute(step).await;
+            }
+            for step in steps {
+                self.execute(step).await;
+            }
         }
         self.publish();
         self.sync_host_sets().await;

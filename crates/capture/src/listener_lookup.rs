@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Asks the kernel whether a TCP address has a listener, without connecting to it. See sock_diag(7).
+//! Asks the kernel whether an address has a listener, without connecting to it. See sock_diag(7).
 
 use std::io::{self, Read as _};
 use std::net::{IpAddr, SocketAddr};
@@ -22,6 +22,15 @@ impl ListenerLookup {
 
     /// Whether a SYN to `address` that arrives on this interface would find a listener. A kernel without `tcp_diag` finds none.
     pub fn finds(&self, address: SocketAddr, interface: u32) -> io::Result<bool> {
+        self.look_up(libc::IPPROTO_TCP, address, interface)
+    }
+
+    /// Whether a datagram to `address` would find an unconnected socket. A kernel without `udp_diag` finds none.
+    pub fn finds_udp(&self, address: SocketAddr, interface: u32) -> io::Result<bool> {
+        self.look_up(libc::IPPROTO_UDP, address, interface)
+    }
+
+    fn look_up(&self, protocol: i32, address: SocketAddr, interface: u32) -> io::Result<bool> {
         let mut local = [0; 16];
         let family = match address.ip() {
             IpAddr::V4(ip) => {
@@ -39,14 +48,19 @@ impl ListenerLookup {
         request.extend((libc::NLM_F_REQUEST as u16).to_ne_bytes());
         // Sequence number and port id.
         request.extend([0; 8]);
-        request.extend([family as u8, libc::IPPROTO_TCP as u8, 0, 0]);
+        request.extend([family as u8, protocol as u8, 0, 0]);
         // Any state.
         request.extend([0xff; 4]);
         // The local and the remote port, then the addresses. No connection has a remote end of zeros.
-        request.extend(address.port().to_be_bytes());
-        request.extend([0; 2]);
-        request.extend(local);
-        request.extend([0; 16]);
+        let mut ports = [address.port().to_be_bytes(), [0; 2]];
+        let mut addresses = [local, [0; 16]];
+        if protocol == libc::IPPROTO_UDP {
+            // `udp_diag` takes the remote end first.
+            ports.reverse();
+            addresses.reverse();
+        }
+        request.extend(ports.as_flattened());
+        request.extend(addresses.as_flattened());
         request.extend(interface.to_ne_bytes());
         // No cookie.
         request.extend([0xff; 8]);
@@ -61,10 +75,25 @@ impl ListenerLookup {
 
 #[cfg(test)]
 mod tests {
-    use std::net::TcpListener;
+    use std::net::{TcpListener, UdpSocket};
 
     use super::*;
     use crate::Netns;
+
+    #[test]
+    fn a_udp_socket_is_found_only_while_it_is_unconnected() {
+        let netns = Netns::create().unwrap();
+        netns.loopback_up().unwrap();
+        let socket = netns.enter(|| UdpSocket::bind("127.0.0.1:53"));
+        let socket = socket.unwrap().unwrap();
+        let lookup = netns.enter(ListenerLookup::open).unwrap().unwrap();
+        let finds = |address: &str| lookup.finds_udp(address.parse().unwrap(), 1).unwrap();
+
+        assert!(finds("127.0.0.1:53"));
+        assert!(!finds("127.0.0.1:54"));
+        socket.connect("127.0.0.1:9").unwrap();
+        assert!(!finds("127.0.0.1:53"));
+    }
 
     #[test]
     fn a_listener_is_found_only_at_the_addresses_that_it_serves() {

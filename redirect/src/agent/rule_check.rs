@@ -62,7 +62,7 @@ impl Agent {
         }
     }
 
-    /// Checks the rules of every pod and of the host, and repairs any drift.
+    /// Checks the rules of every pod and of the host, and repairs any drift. The next steps check the DNS listeners.
     pub(super) async fn check_rules(&mut self) {
         let captured: Vec<_> = self
             .parts
@@ -81,6 +81,7 @@ impl Agent {
                 outcome,
             );
         }
+        self.parts.state.expire_dns_listener_checks();
         if self.takeover == Takeover::Failed {
             self.takeover = Takeover::Pending;
         }

@@ -82,6 +82,8 @@ pub(crate) struct DesiredPodRef<'a> {
 pub(crate) struct AgentState {
     options: NodeOptions,
     pods: BTreeMap<String, Pod>,
+    /// Derived from each pod and its namespace when either changes, because every pass over the pods reads it.
+    desired: BTreeMap<String, DesiredState>,
     /// The labels and Linkerd annotations of each namespace.
     namespaces: BTreeMap<String, (Labels, Annotations)>,
     sandboxes: BTreeMap<String, Arc<Sandbox>>,
@@ -121,6 +123,7 @@ impl AgentState {
         Self {
             options,
             pods: BTreeMap::new(),
+            desired: BTreeMap::new(),
             namespaces: BTreeMap::new(),
             sandboxes: sandboxes
                 .into_iter()
@@ -153,15 +156,22 @@ impl AgentState {
             self.annotated.insert(pod.uid.clone(), pod.redirection);
         }
         self.udp.pod_applied(&pod);
+        self.desired.insert(pod.uid.clone(), self.derive(&pod));
         self.pods.insert(pod.uid.clone(), pod);
     }
 
     /// Removes the pod with this name, unless its UID is `except`.
     pub(crate) fn pod_deleted(&mut self, namespace: &str, name: &str, except: Option<&str>) {
+        let known = self.pods.len();
         self.pods.retain(|uid, pod| {
             pod.namespace != namespace || pod.name != name || except == Some(uid.as_str())
         });
+        if self.pods.len() == known {
+            return;
+        }
+
         let pods = &self.pods;
+        self.desired.retain(|uid, _| pods.contains_key(uid));
         self.annotated.retain(|uid, _| pods.contains_key(uid));
         self.udp.retain(pods);
         self.torn_down.retain(|uid| pods.contains_key(uid));
@@ -172,10 +182,18 @@ impl AgentState {
 
     pub(crate) fn namespace_applied(&mut self, name: &str, labels: Labels, linkerd: Annotations) {
         self.namespaces.insert(name.to_owned(), (labels, linkerd));
+        self.derive_namespace(name);
     }
 
     pub(crate) fn namespace_deleted(&mut self, name: &str) {
         self.namespaces.remove(name);
+        self.derive_namespace(name);
+    }
+
+    fn derive_namespace(&mut self, name: &str) {
+        for pod in self.pods.values().filter(|pod| pod.namespace == name) {
+            self.desired.insert(pod.uid.clone(), self.derive(pod));
+        }
     }
 
     /// Records a sandbox from CNI ADD, and resets the state of the pod's previous sandbox.
@@ -266,6 +284,10 @@ impl AgentState {
         let acked_by = self.acked_by(&sandbox.uid, netns);
         self.dns_listeners
             .record(&sandbox.uid, netns, acked_by, listening, now)
+    }
+
+    pub(crate) fn expire_dns_listener_checks(&mut self) {
+        self.dns_listeners.expire();
     }
 
     pub(crate) fn udp_listeners_checked(&mut self, sandbox: &Sandbox, supported: Udp) {
@@ -377,9 +399,11 @@ impl AgentState {
     }
 
     pub(crate) fn desired(&self, uid: &str) -> DesiredState {
-        let Some(pod) = self.pods.get(uid) else {
-            return DesiredState::Deleted;
-        };
+        let desired = self.desired.get(uid).cloned();
+        desired.unwrap_or(DesiredState::Deleted)
+    }
+
+    fn derive(&self, pod: &Pod) -> DesiredState {
         if pod.phase == PodPhase::Terminated {
             return DesiredState::Terminated;
         }
@@ -494,6 +518,13 @@ impl AgentState {
             CaptureScope::Everything => pod_plan(&rules.options),
             scope => reduced_plan(&rules.options, scope),
         })
+    }
+
+    /// Whether an earlier agent's DNS rules count as a listener that was seen: no ztunnel has ACKed the pod, and this agent has applied
+    /// no rules. A restart during ztunnel's outage then starts the grace period, and does not send queries past the mesh.
+    pub(crate) fn inherits_dns_listener(&self, sandbox: &Sandbox) -> bool {
+        let uid = &sandbox.uid;
+        !self.rules.contains_key(uid) && self.acked_by(uid, sandbox.netns_id()).is_none()
     }
 
     /// Whether all new connections of the pod are captured.

@@ -15,7 +15,7 @@ use crate::agent::state::{
 };
 use crate::rules::plan::{CaptureScope, Dns, PodOptions, Udp, pod_plan, reduced_plan};
 use crate::rules::program;
-use crate::rules::program::ProgramOutcome;
+use crate::rules::program::{ProgramError, ProgramOutcome};
 use crate::rules::udp_direction::{self, Directions};
 
 /// How long annotation writes are suspended after the API server was unreachable.
@@ -98,7 +98,12 @@ impl Agent {
             self.remove_sandbox(sandbox);
             return;
         };
-        let listening = match blocking(move || program::has_dns_listener(&netns)).await {
+        let inherits = self.parts.state.inherits_dns_listener(sandbox);
+        let check = move || {
+            let is_listening = program::has_dns_listener(&netns)?;
+            Ok::<_, ProgramError>(is_listening || inherits && program::captures_dns(&netns)?)
+        };
+        let listening = match blocking(check).await {
             Ok(listening) => listening,
             Err(cause) => {
                 // The pod's other traffic is still captured.
@@ -117,7 +122,7 @@ impl Agent {
                 namespace,
                 name,
                 uid,
-                "not capturing the pod's DNS: ztunnel has no DNS listener (is ISTIO_META_DNS_CAPTURE false there?)"
+                "not capturing the pod's DNS: ztunnel has no DNS listener (is it down, or is ISTIO_META_DNS_CAPTURE false there?)"
             ),
             None => {}
         }

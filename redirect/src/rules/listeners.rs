@@ -11,15 +11,17 @@ use capture::socket_table::{tcp_listeners, udp_listeners, udp_sockets};
 
 /// Whether the DNS port has both a UDP and a TCP listener.
 pub(crate) fn has_dns() -> io::Result<bool> {
-    Ok(has_port(&udp_listeners()?, DNS_PORT) && has_tcp_listener(DNS_PORT)?)
-}
-
-/// Reading the TCP table walks the connections of the whole node, so a lookup comes first. It needs the module `tcp_diag`.
-fn has_tcp_listener(port: u16) -> io::Result<bool> {
     const LOOPBACK_INDEX: u32 = 1;
-    let address = (Ipv4Addr::LOCALHOST, port).into();
-    let found = ListenerLookup::open().and_then(|lookup| lookup.finds(address, LOOPBACK_INDEX));
-    Ok(found.unwrap_or(false) || has_port(&tcp_listeners()?, port))
+    let address = (Ipv4Addr::LOCALHOST, DNS_PORT).into();
+
+    // Reading a table walks the sockets of the whole node, so lookups come first. They need the modules `udp_diag` and `tcp_diag`.
+    let lookup = ListenerLookup::open().ok();
+    let finds = |find: fn(&ListenerLookup, SocketAddr, u32) -> io::Result<bool>| {
+        let lookup = lookup.as_ref();
+        lookup.is_some_and(|lookup| find(lookup, address, LOOPBACK_INDEX).unwrap_or(false))
+    };
+    let has_udp = finds(ListenerLookup::finds_udp) || has_port(&udp_listeners()?, DNS_PORT);
+    Ok(has_udp && (finds(ListenerLookup::finds) || has_port(&tcp_listeners()?, DNS_PORT)))
 }
 
 pub(crate) fn has_hbone() -> io::Result<bool> {

@@ -402,7 +402,7 @@ fn original_source_zone() -> Rule {
     )
 }
 
-fn raw_table(dns: Dns) -> Table {
+pub(crate) fn raw_table(dns: Dns) -> Table {
     let mut prerouting = Vec::new();
     let mut output = vec![original_source_zone()];
     if dns == Dns::Captured {

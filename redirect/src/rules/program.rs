@@ -228,6 +228,14 @@ pub fn has_dns_listener(netns: &Netns) -> Result<bool, ProgramError> {
     in_netns(netns, || Ok(listeners::has_dns()?))
 }
 
+/// Whether the pod's rules capture its DNS.
+pub fn captures_dns(netns: &Netns) -> Result<bool, ProgramError> {
+    in_netns(netns, || {
+        let table = plan::raw_table(plan::Dns::Captured);
+        Ok(nftables::inspect(&[table], &[])?.is_empty())
+    })
+}
+
 /// Whether ztunnel has the sockets for a pod's captured UDP.
 pub fn has_udp_listeners(netns: &Netns) -> Result<bool, ProgramError> {
     in_netns(netns, || Ok(listeners::has_udp()?))

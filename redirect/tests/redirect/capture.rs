@@ -334,6 +334,19 @@ fn dns_is_captured_when_enabled() {
 }
 
 #[test]
+fn dns_capture_is_recognized_in_a_pods_rules() {
+    let pair = NetnsPair::new();
+    assert!(!program::captures_dns(&pair.pod).unwrap());
+    for dns in [Dns::Captured, Dns::Untouched] {
+        program::apply(&pair.pod, &pod_plan(&PodOptions { dns, ..options() })).unwrap();
+        assert_eq!(
+            program::captures_dns(&pair.pod).unwrap(),
+            dns == Dns::Captured
+        );
+    }
+}
+
+#[test]
 fn a_dns_listener_is_detected_by_its_udp_and_tcp_sockets() {
     let listens = |pair: &NetnsPair| program::has_dns_listener(&pair.pod).unwrap();
     let bind_udp = |pair: &NetnsPair, address: &str| {

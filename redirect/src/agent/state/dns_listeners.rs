@@ -3,7 +3,7 @@
 //!
 //! Redirecting DNS to a closed port would break name resolution, and not every ztunnel has a DNS proxy: it may be
 //! disabled, or the version may differ. So DNS is captured only after a listener is seen. The check runs when a ztunnel
-//! ACKs the pod, and periodically. A listener that was seen may be missing for 30 s, so a brief ztunnel outage changes
+//! ACKs the pod, and with each rule check. A listener that was seen may be missing for 30 s, so a brief ztunnel outage changes
 //! nothing.
 
 use std::collections::BTreeMap;
@@ -13,8 +13,6 @@ use capture::NetnsId;
 
 use crate::rules::plan::Dns;
 
-/// How often a pod is checked.
-const CHECK_INTERVAL: Duration = Duration::from_secs(15);
 /// How long a listener may be missing before DNS capture is disabled.
 const MISSING_GRACE_PERIOD: Duration = Duration::from_secs(30);
 
@@ -28,23 +26,22 @@ pub(super) struct DnsListeners(BTreeMap<String, ListenerCheck>);
 struct ListenerCheck {
     netns: NetnsId,
     acked_by: AckConnection,
-    at: Instant,
+    is_outdated: bool,
     missing_since: Option<Instant>,
     verdict: Dns,
 }
 
 impl DnsListeners {
-    /// Whether to check now: before the first rules are applied, for each new ztunnel or sandbox, and periodically.
-    pub(super) fn needs_check(
-        &self,
-        uid: &str,
-        netns: NetnsId,
-        acked_by: AckConnection,
-        now: Instant,
-    ) -> bool {
-        self.0.get(uid).is_none_or(|last| {
-            last.netns != netns || last.acked_by != acked_by || now >= last.at + CHECK_INTERVAL
-        })
+    /// Whether to check now: before the first rules are applied, for each new ztunnel or sandbox, and after [`Self::expire`].
+    pub(super) fn needs_check(&self, uid: &str, netns: NetnsId, acked_by: AckConnection) -> bool {
+        self.0
+            .get(uid)
+            .is_none_or(|last| last.netns != netns || last.acked_by != acked_by || last.is_outdated)
+    }
+
+    /// Has every pod checked again.
+    pub(super) fn expire(&mut self) {
+        self.0.values_mut().for_each(|last| last.is_outdated = true);
     }
 
     /// Records the result of a check. Returns the DNS capture mode if it has changed.
@@ -75,7 +72,7 @@ impl DnsListeners {
         let check = ListenerCheck {
             netns,
             acked_by,
-            at: now,
+            is_outdated: false,
             missing_since,
             verdict,
         };
@@ -87,15 +84,6 @@ impl DnsListeners {
     pub(super) fn verdict(&self, uid: &str, netns: NetnsId) -> Dns {
         let last = self.0.get(uid).filter(|last| last.netns == netns);
         last.map_or(Dns::Untouched, |last| last.verdict)
-    }
-
-    /// The next check time of each pod that matches `filter`.
-    pub(super) fn wakeups<'a>(
-        &'a self,
-        filter: impl Fn(&str) -> bool + 'a,
-    ) -> impl Iterator<Item = Instant> + 'a {
-        let checks = self.0.iter().filter(move |(uid, _)| filter(uid));
-        checks.map(|(_, last)| last.at + CHECK_INTERVAL)
     }
 
     pub(super) fn remove(&mut self, uid: &str) {
@@ -169,17 +157,13 @@ mod tests {
     fn pod_is_checked_on_change_and_periodically() {
         let start = Instant::now();
         let mut listeners = DnsListeners::default();
-        assert!(listeners.needs_check("a", NETNS, None, start));
+        assert!(listeners.needs_check("a", NETNS, None));
         listeners.record("a", NETNS, None, true, start);
-        assert!(!listeners.needs_check("a", NETNS, None, start));
-        assert!(listeners.needs_check("a", NETNS, Some(1), start));
-        assert!(listeners.needs_check("a", NetnsId { dev: 4, ino: 2 }, None, start));
-        assert!(listeners.needs_check("a", NETNS, None, start + CHECK_INTERVAL));
-        assert_eq!(
-            listeners.wakeups(|_| true).collect::<Vec<_>>(),
-            [start + CHECK_INTERVAL]
-        );
-        assert_eq!(listeners.wakeups(|_| false).count(), 0);
+        assert!(!listeners.needs_check("a", NETNS, None));
+        assert!(listeners.needs_check("a", NETNS, Some(1)));
+        assert!(listeners.needs_check("a", NetnsId { dev: 4, ino: 2 }, None));
+        listeners.expire();
+        assert!(listeners.needs_check("a", NETNS, None));
         assert_eq!(
             listeners.verdict("a", NetnsId { dev: 4, ino: 2 }),
             Dns::Untouched

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Selects the next step: first the rules of sandboxes, then the pods' annotations.
+//! Selects the next steps: first the rules of sandboxes, then the pods' annotations.
 
 use std::collections::BTreeMap;
 use std::sync::Arc;
@@ -14,31 +14,31 @@ use crate::agent::checkpoint::Sandbox;
 use crate::rules::plan::{CaptureScope, Dns, PodOptions, Udp};
 
 impl AgentState {
-    /// Returns the next pending step, if any.
-    pub(crate) fn next_step(&mut self, now: Instant) -> Option<Step> {
+    /// Returns the next step of each pod that has one. No step depends on another pod's, so one pass over the pods serves them all.
+    pub(crate) fn next_steps(&mut self, now: Instant) -> Vec<Step> {
         self.update_leaving(now);
         let is_ready = |uid: &str| {
             self.failures
                 .get(uid)
                 .is_none_or(|failure| failure.retry_at <= now)
         };
-        let rules = self
-            .sandboxes
-            .values()
-            .filter(|sandbox| is_ready(&sandbox.uid))
-            .find_map(|sandbox| self.rule_step(sandbox, now));
-        rules.or_else(|| {
-            self.pods
-                .values()
-                .filter(|pod| is_ready(&pod.uid))
-                .find_map(|pod| {
-                    self.annotation_step(pod)
-                        .or_else(|| self.udp_annotation_step(pod))
-                })
-        })
+
+        let sandboxes = self.sandboxes.values();
+        let ready = sandboxes.filter(|sandbox| is_ready(&sandbox.uid));
+        let rules = Vec::from_iter(ready.filter_map(|sandbox| self.rule_step(sandbox, now)));
+        if !rules.is_empty() {
+            return rules;
+        }
+
+        let ready = self.pods.values().filter(|pod| is_ready(&pod.uid));
+        let annotations = ready.filter_map(|pod| {
+            self.annotation_step(pod)
+                .or_else(|| self.udp_annotation_step(pod))
+        });
+        annotations.collect()
     }
 
-    /// When to call [`Self::next_step`] again if no event arrives, given that it was last called at `polled_at`.
+    /// When to call [`Self::next_steps`] again if no event arrives, given that it was last called at `polled_at`.
     pub(crate) fn next_retry(&self, polled_at: Instant) -> Option<Instant> {
         let retries = self.failures.values().map(|failure| failure.retry_at);
         let deadline = self.options.release_deadline;
@@ -46,9 +46,7 @@ impl AgentState {
             .leaving
             .values()
             .flat_map(|leaving| leaving.wakeups(deadline));
-        let captures_dns = |uid: &str| matches!(self.desired(uid), DesiredState::Captured(options) if options.dns == Dns::Captured);
-        let dns_checks = self.dns_listeners.wakeups(captures_dns);
-        let all = retries.chain(releases).chain(dns_checks);
+        let all = retries.chain(releases);
         all.filter(|at| *at > polled_at).min()
     }
 
@@ -104,10 +102,10 @@ impl AgentState {
             || self.was_captured_before(sandbox)
     }
 
-    fn should_check_dns_listener(&self, sandbox: &Sandbox, now: Instant) -> bool {
+    fn should_check_dns_listener(&self, sandbox: &Sandbox) -> bool {
         let (uid, netns) = (&sandbox.uid, sandbox.netns_id());
         let acked_by = self.acked_by(uid, netns);
-        self.dns_listeners.needs_check(uid, netns, acked_by, now)
+        self.dns_listeners.needs_check(uid, netns, acked_by)
     }
 
     fn rule_step(&self, sandbox: &Arc<Sandbox>, now: Instant) -> Option<Step> {
@@ -119,7 +117,7 @@ impl AgentState {
         match self.desired(&sandbox.uid) {
             DesiredState::Captured(_) if !self.may_capture(&sandbox) => None,
             DesiredState::Captured(options) => {
-                if options.dns == Dns::Captured && self.should_check_dns_listener(&sandbox, now) {
+                if options.dns == Dns::Captured && self.should_check_dns_listener(&sandbox) {
                     return Some(Step::CheckDnsListener { sandbox });
                 }
                 let netns = sandbox.netns_id();

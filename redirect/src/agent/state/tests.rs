@@ -88,7 +88,7 @@ fn reconcile(state: &mut AgentState, origin: RuleOrigin) -> Vec<String> {
 
 fn reconcile_at(state: &mut AgentState, origin: RuleOrigin, now: Instant) -> Vec<String> {
     let mut done = Vec::new();
-    while let Some(step) = state.next_step(now) {
+    while let Some(step) = state.next_steps(now).into_iter().next() {
         assert!(done.len() < 10, "steps do not converge: {done:?}");
         match step {
             Step::Capture { sandbox, options } => {
@@ -430,13 +430,13 @@ fn failed_step_is_retried_without_blocking_other_pods() {
     });
     let now = Instant::now();
     state.failed("a", now);
-    let Some(Step::Capture { sandbox, .. }) = state.next_step(now) else {
+    let Some(Step::Capture { sandbox, .. }) = state.next_steps(now).into_iter().next() else {
         panic!("nothing to do")
     };
     assert_eq!(sandbox.uid, "b");
     let retry = state.next_retry(now).unwrap();
     assert_eq!(retry, now + Duration::from_millis(50));
-    let Some(Step::Capture { sandbox, .. }) = state.next_step(retry) else {
+    let Some(Step::Capture { sandbox, .. }) = state.next_steps(retry).into_iter().next() else {
         panic!("nothing to do")
     };
     assert_eq!(sandbox.uid, "a");
@@ -485,7 +485,7 @@ fn ack_from(state: &mut AgentState, connection: u64) {
 
 /// Runs the pending DNS listener check and the steps after it. Returns the DNS mode of the applied rules.
 fn check_dns(state: &mut AgentState, listening: bool, now: Instant) -> Dns {
-    let Some(Step::CheckDnsListener { sandbox }) = state.next_step(now) else {
+    let Some(Step::CheckDnsListener { sandbox }) = state.next_steps(now).into_iter().next() else {
         panic!("no DNS listener check is pending")
     };
     state.dns_listener_checked(&sandbox, listening, now);
@@ -504,20 +504,43 @@ fn dns_is_captured_only_with_a_listener() {
     ack_from(&mut state, 2);
     assert_eq!(check_dns(&mut state, true, now), Dns::Captured);
     assert_eq!(state.missing_dns_listeners(), 0);
-    let later = state.next_retry(now).unwrap();
-    assert!(later > now);
+    let later = now + Duration::from_secs(30);
+    assert_eq!(state.next_steps(later), []);
+    state.expire_dns_listener_checks();
     // During a brief ztunnel outage, failed queries are better than wrong answers.
     assert_eq!(check_dns(&mut state, false, later), Dns::Captured);
     let gone = later + Duration::from_secs(60);
+    state.expire_dns_listener_checks();
     assert_eq!(check_dns(&mut state, false, gone), Dns::Untouched);
     ack_from(&mut state, 3);
     assert_eq!(check_dns(&mut state, true, gone), Dns::Captured);
 }
 
 #[test]
+fn an_earlier_agents_dns_rules_count_only_until_this_one_knows_more() {
+    let (sandbox, now) = (captured("a", 1), Instant::now());
+    let restarted = || {
+        let mut state = state(std::slice::from_ref(&sandbox));
+        state.options.dns = Dns::Captured;
+        state.pod_applied(pod("a"));
+        assert!(state.inherits_dns_listener(&sandbox));
+        state
+    };
+
+    let mut without_ztunnel = restarted();
+    assert_eq!(check_dns(&mut without_ztunnel, true, now), Dns::Captured);
+    assert!(!without_ztunnel.inherits_dns_listener(&sandbox));
+
+    let mut with_ztunnel = restarted();
+    ack_from(&mut with_ztunnel, 1);
+    assert!(!with_ztunnel.inherits_dns_listener(&sandbox));
+}
+
+#[test]
 fn listener_is_not_checked_if_dns_capture_is_disabled() {
     let mut state = with_dns(1);
     state.options.dns = Dns::Untouched;
+    state.derive_namespace("shop");
     assert_eq!(
         reconcile(&mut state, RuleOrigin::New),
         ["capture a", "annotate a enabled"]
@@ -568,8 +591,10 @@ fn under_the_meshs_deny_only_a_listed_namespace_skips_outbound_ports() {
 
     assert!(skips(&state));
     state.options.denies_egress = true;
+    state.derive_namespace("shop");
     assert!(!skips(&state));
     state.options.exclusion_namespaces = vec!["shop".to_owned()];
+    state.derive_namespace("shop");
     assert!(skips(&state));
 }
 
@@ -598,6 +623,7 @@ fn skip_annotations_are_inherited_and_apply_only_with_linkerd_support() {
     };
     assert_eq!(skipped(&state), Skipped::default());
     state.options.enrolment.linkerd = LinkerdAnnotations::Skip;
+    state.derive_namespace("shop");
     let skipped = skipped(&state);
     assert_eq!(skipped.inbound_ports.ranges(), [90..=99, 5432..=5432]);
     assert!(skipped.outbound_ports.is_empty());
