@@ -8,7 +8,6 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::LabHandle;
 use crate::network::link::LinkConfig;
-use crate::topology::Layout;
 
 /// An active link impairment. Dropping it restores the normal link.
 #[derive(Debug)]
@@ -20,10 +19,6 @@ pub struct ImpairedLink {
 impl ImpairedLink {
     /// Routes the traffic between the nodes, and to the control plane, over a link with these impairments.
     pub fn start(lab: &LabHandle, settings: &LinkConfig) -> Result<Self> {
-        ensure!(
-            lab.state().read_record()?.layout == Layout::OneCluster,
-            "link impairment requires the one-cluster layout; `e2e partition` cuts two clusters off from each other"
-        );
         let mut process = lab
             .command(&["link", &settings.to_string()])
             .stdin(Stdio::piped())

@@ -48,7 +48,8 @@ pub(crate) async fn replace(node: Node, layout: Layout, path: Path) -> Result<()
     Ok(())
 }
 
-fn remote_networks(node: Node, layout: Layout) -> Vec<IpPair> {
+/// The networks that `node` reaches through the other node.
+pub(super) fn remote_networks(node: Node, layout: Layout) -> Vec<IpPair> {
     let pods = node.other().pod_network();
     let pool = match node {
         Node::A => Cluster::Second.load_balancer(0),

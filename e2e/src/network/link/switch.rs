@@ -15,9 +15,10 @@ use super::DEVICE;
 use super::config::LinkConfig;
 use super::device::Device;
 use super::shaper::Shaper;
+use crate::network::routes::remote_networks;
 use crate::network::{link_index, set_link, with_netlink};
 use crate::state::StateDir;
-use crate::topology::{Cluster, IpPair, Location, Node, POD_PREFIX};
+use crate::topology::{Cluster, IpPair, Layout, Location, Node, POD_PREFIX};
 
 /// Transmit queue length of each device, in packets.
 const TX_QUEUE_LEN: u32 = 10_000;
@@ -78,8 +79,9 @@ impl Switch {
         for end in &switch.ends {
             end.configure(config.mtu)?;
         }
+        let layout = state.read_record()?.layout;
         for end in &switch.ends {
-            end.add_routes()?;
+            end.add_routes(layout)?;
         }
         Ok(switch)
     }
@@ -176,15 +178,16 @@ fn locate(address: IpAddr) -> Option<Location> {
     if Cluster::First.control_plane().both().contains(&address) {
         return Some(Location::ControlPlane(Cluster::First));
     }
-    let node = Node::ALL.into_iter().find(|node| {
-        node.uplink().both().contains(&address)
-            || match address {
-                IpAddr::V4(address) => address.octets()[..3] == node.pod_network().v4.octets()[..3],
-                IpAddr::V6(address) => {
-                    address.segments()[..4] == node.pod_network().v6.segments()[..4]
-                }
-            }
-    });
+    // With two clusters, each one's load balancer addresses are on its node.
+    let in_pool = |cluster: &Cluster| {
+        let pool = cluster.load_balancer(0);
+        match address {
+            IpAddr::V4(address) => address.octets()[..3] == pool.v4.octets()[..3],
+            IpAddr::V6(address) => address.segments()[..4] == pool.v6.segments()[..4],
+        }
+    };
+    let cluster = Cluster::ALL.into_iter().find(in_pool);
+    let node = Node::from_address(address).or(cluster.map(Cluster::node));
     node.map(Location::Node)
 }
 
@@ -201,7 +204,7 @@ impl LinkEnd {
     }
 
     /// Adds routes to the other ends that are more specific than those of the lab's normal link.
-    fn add_routes(&self) -> Result<()> {
+    fn add_routes(&self, layout: Layout) -> Result<()> {
         let source = match self.location {
             Location::Node(node) => node.uplink(),
             Location::ControlPlane(cluster) => cluster.control_plane(),
@@ -221,10 +224,15 @@ impl LinkEnd {
                     }
                 };
                 add_route(&link, device, source, host, PrefixLen::HOST).await?;
-                if let Location::Node(node) = other {
-                    for half in halves(node.pod_network()) {
-                        add_route(&link, device, source, half, PrefixLen::HALF).await?;
+                let networks = match (&location, other) {
+                    (Location::Node(own), Location::Node(_)) => remote_networks(*own, layout),
+                    (_, Location::Node(node)) if layout == Layout::OneCluster => {
+                        vec![node.pod_network()]
                     }
+                    _ => Vec::new(),
+                };
+                for half in networks.into_iter().flat_map(halves) {
+                    add_route(&link, device, source, half, PrefixLen::HALF).await?;
                 }
             }
             Ok(())
@@ -246,7 +254,7 @@ impl PrefixLen {
     };
 }
 
-/// The two halves of a pod network.
+/// The two halves of a network of the lab.
 fn halves(network: IpPair) -> [IpPair; 2] {
     let upper = IpPair {
         v4: Ipv4Addr::from_bits(network.v4.to_bits() | 1 << (31 - POD_PREFIX.v4)),
@@ -292,6 +300,7 @@ mod tests {
             ("fd77:2::12", Some(Location::Node(Node::B))),
             ("10.77.0.10", Some(Location::ControlPlane(Cluster::First))),
             ("fd77::10", Some(Location::ControlPlane(Cluster::First))),
+            ("10.77.4.128", Some(Location::Node(Node::B))),
             ("192.0.2.1", None),
         ] {
             assert_eq!(locate(address.parse().unwrap()), location, "{address}");
