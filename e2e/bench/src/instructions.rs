@@ -3,10 +3,10 @@
 //! baseline.
 //!
 //! Timings are noisy on a shared machine, but instruction counts are nearly constant, so a few percent indicates a code
-//! change. Each case runs with few and with many iterations, and the difference is used. Code that is selected by CPU
-//! features is excluded: the AWS-LC ciphers and system libraries.
+//! change. Each case runs with few and with many iterations, and the difference is used. Only Rust functions count:
+//! AWS-LC and the C library select their code by CPU features.
 //!
-//! The binaries use the Cargo profile `instructions`, so that changes to other profiles do not affect the counts.
+//! The binaries use the Cargo profile `dist`, as the proxies of a release do.
 
 mod callgrind;
 
@@ -185,7 +185,7 @@ fn build(environment: &Environment) -> Result<BTreeMap<String, PathBuf>> {
     let mut command = Command::new(environment.cargo()?);
     command
         .current_dir(WORKSPACE)
-        .args(["build", "--workspace", "--profile", "instructions"])
+        .args(["build", "--workspace", "--profile", "dist"])
         .args(BINARIES.map(|binary| format!("--example={binary}")))
         .args(["--message-format", "json-render-diagnostics", "--quiet"])
         .stdin(Stdio::null())
@@ -213,7 +213,7 @@ fn compiler(environment: &Environment) -> Result<String> {
     Ok(text.lines().next().unwrap_or_default().trim().to_owned())
 }
 
-/// Returns the instructions of one run, excluding AWS-LC and shared libraries.
+/// Returns the instructions of the Rust functions in one run.
 fn count(binary: &Path, case: &str, iterations: u64) -> Result<u64> {
     let dir = tempfile::tempdir().context("cannot create a directory for callgrind")?;
     let out = dir.path().join("callgrind.out");
@@ -233,12 +233,14 @@ fn count(binary: &Path, case: &str, iterations: u64) -> Result<u64> {
     );
     let text = std::fs::read_to_string(&out).context("cannot read the callgrind output")?;
     let costs = callgrind::costs(&text).with_context(|| format!("counts of {case}"))?;
-    let binary = binary.to_string_lossy();
-    let included = costs.iter().filter(|(location, _)| {
-        location.object == binary && !location.file.contains("/aws-lc-sys-")
-    });
+    // Only the name of a Rust function has a path.
+    let included = costs.iter().filter(|(function, _)| function.contains("::"));
     let total = included.map(|(_, cost)| cost).sum();
-    ensure!(total > 0, "callgrind counted no instructions in {binary}");
+    ensure!(
+        total > 0,
+        "callgrind counted no instructions in {}",
+        binary.display()
+    );
     Ok(total)
 }
 

@@ -8,42 +8,16 @@ use std::collections::{BTreeMap, HashMap};
 
 use anyhow::{Context as _, Result, bail};
 
-/// A code location.
-#[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
-pub(super) struct Location {
-    pub(super) object: String,
-    /// The source file, as named in the debug information.
-    pub(super) file: String,
-    pub(super) function: String,
-}
-
-/// Returns the self cost of each location.
-pub(super) fn costs(text: &str) -> Result<BTreeMap<Location, u64>> {
-    let (mut objects, mut files, mut functions) = (
-        NameTable::default(),
-        NameTable::default(),
-        NameTable::default(),
-    );
-    let mut location = Location {
-        object: String::new(),
-        file: String::new(),
-        function: String::new(),
-    };
+/// Returns the self cost of each function.
+pub(super) fn costs(text: &str) -> Result<BTreeMap<String, u64>> {
+    let mut functions = NameTable::default();
+    let mut function = String::new();
     let (mut costs, mut is_call_cost) = (BTreeMap::new(), false);
     for (number, line) in text.lines().enumerate() {
         let context = || format!("line {}: {line:?}", number + 1);
         match line.split_once('=') {
-            Some(("ob", name)) => location.object = objects.resolve(name).with_context(context)?,
-            Some(("fn", name)) => {
-                location.function = functions.resolve(name).with_context(context)?
-            }
-            // The file also changes within a function, for inlined code.
-            Some(("fl" | "fi" | "fe", name)) => {
-                location.file = files.resolve(name).with_context(context)?
-            }
+            Some(("fn", name)) => function = functions.resolve(name).with_context(context)?,
             // Callee lines can define names that later lines refer to by number.
-            Some(("cob", name)) => drop(objects.resolve(name).with_context(context)?),
-            Some(("cfl" | "cfi", name)) => drop(files.resolve(name).with_context(context)?),
             Some(("cfn", name)) => drop(functions.resolve(name).with_context(context)?),
             Some(("calls", _)) => is_call_cost = true,
             Some(_) => {}
@@ -52,7 +26,7 @@ pub(super) fn costs(text: &str) -> Result<BTreeMap<Location, u64>> {
                     continue;
                 }
                 let cost = line.split_whitespace().nth(1).map_or(Ok(0), str::parse);
-                *costs.entry(location.clone()).or_default() += cost.with_context(context)?;
+                *costs.entry(function.clone()).or_default() += cost.with_context(context)?;
             }
             None => {}
         }
@@ -116,26 +90,10 @@ fn=(2)
 50 400
 ";
 
-    fn cost(costs: &BTreeMap<Location, u64>, parts: [&str; 3]) -> Option<u64> {
-        let [object, file, function] = parts.map(str::to_owned);
-        let location = Location {
-            object,
-            file,
-            function,
-        };
-        costs.get(&location).copied()
-    }
-
     #[test]
     fn call_cost_is_attributed_only_to_callee() {
-        let costs = costs(EXAMPLE).unwrap();
-        assert_eq!(cost(&costs, ["/bin/work", "work.rs", "main"]), Some(505));
-        assert_eq!(cost(&costs, ["/bin/work", "lib.rs", "main"]), Some(5));
-        assert_eq!(
-            cost(&costs, ["/lib/libc.so.6", "string.c", "memcpy"]),
-            Some(400)
-        );
-        assert_eq!(costs.len(), 3);
+        let expected = [("main".to_owned(), 510), ("memcpy".to_owned(), 400)];
+        assert_eq!(costs(EXAMPLE).unwrap(), expected.into());
     }
 
     #[test]
