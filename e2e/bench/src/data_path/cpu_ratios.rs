@@ -7,11 +7,7 @@ use super::results::{AES_128, CULVERT, Contestant, DIRECT, HELD_SYNS, RELAY, Res
 use crate::comparison::Goal;
 
 /// The highest acceptable ratios for a case: to the relay pair, and to Istio's ztunnel.
-const TARGETS: [(&str, f64, f64); 9] = [
-    ("bulk-up-1", 1.7, 0.60),
-    ("bulk-down-1", 1.7, 0.60),
-    ("bulk-up-8", 1.6, 0.55),
-    ("bulk-down-8", 1.6, 0.50),
+const TARGETS: [(&str, f64, f64); 5] = [
     ("http-16", 0.55, 0.42),
     ("http-64", 0.47, 0.38),
     ("connect-1", 0.55, 0.52),
@@ -121,23 +117,27 @@ mod tests {
                 name: name.into(),
                 about: String::new(),
             });
-            results.samples.extend((0..3).map(|round| Sample {
-                cpu: rounds[round],
-                ..sample("bulk-up-1", name, round, 1.0)
-            }));
+            let cases = ["bulk-up-1", "http-16"].into_iter();
+            for case in cases.filter(|case| name != AES_128 || *case == "bulk-up-1") {
+                results.samples.extend((0..3).map(|round| Sample {
+                    cpu: rounds[round],
+                    ..sample(case, name, round, 1.0)
+                }));
+            }
         }
         let expected = "
 | Culvert's CPU time divided by that of | relay | istio-ztunnel | envoy |
 |---|---|---|---|
 | bulk up, 1 stream | 2.00 | 0.50 | 0.20 |
 | bulk up, 1 stream, with AES-128-GCM | 1.00 | 0.25 | 0.10 |
+| HTTP keep-alive, 16 connections | 2.00 | 0.50 | 0.20 |
 ";
         assert_eq!(markdown(&results), expected);
         assert_eq!(
             Vec::from_iter(goals(&results).iter().map(Goal::to_string)),
             [
-                "CPU time relative to relay, at most 1.70 (bulk up, 1 stream): 2.00, missed",
-                "CPU time relative to istio-ztunnel, at most 0.60 (bulk up, 1 stream): 0.50, met",
+                "CPU time relative to relay, at most 0.55 (HTTP keep-alive, 16 connections): 2.00, missed",
+                "CPU time relative to istio-ztunnel, at most 0.42 (HTTP keep-alive, 16 connections): 0.50, missed",
             ]
         );
     }

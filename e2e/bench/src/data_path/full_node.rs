@@ -31,6 +31,10 @@ const BATCH: usize = 25;
 /// The pods that wait for a new ztunnel at the same time.
 const PROBERS: usize = 8;
 
+/// The first pods are created one at a time, so that ztunnel's two workers take them in turn. The first one opens connections.
+const ON_OTHER_WORKER: usize = 1;
+const ON_SAME_WORKER: usize = 2;
+
 const DAEMONS: [&str; 3] = ["istio-cni-node-a", "ztunnel-a", "ipam-agent-a"];
 
 const NAMESPACES: &str = "apiVersion: v1
@@ -147,7 +151,9 @@ impl FilledNode {
                 self.servers
                     .push(ToolProcess::start(self.lab.exec_command(&name, &["bench-serve"]))?.0);
             }
-            for batch in Vec::from_iter(0..count).chunks(BATCH) {
+            let numbers = Vec::from_iter(0..count);
+            let (first, rest) = numbers.split_at(count.min(ON_SAME_WORKER + 1));
+            for batch in first.chunks(1).chain(rest.chunks(BATCH)) {
                 let pods = batch
                     .iter()
                     .map(|n| pod(namespace, &format!("pod-{n}"), n % IDENTITIES, Node::A));
@@ -235,7 +241,7 @@ impl FilledNode {
     }
 
     /// The p99 of one pod's round trips in milliseconds, alone and while another pod opens connections as fast as it can.
-    fn round_trips(&self, namespace: &str, seconds: f64) -> Result<[f64; 2]> {
+    fn round_trips(&self, namespace: &str, client: usize, seconds: f64) -> Result<[f64; 2]> {
         let run =
             |client: usize, server: &str, load: &[&str], seconds: f64| -> Result<LoadResult> {
                 let target = self
@@ -249,7 +255,7 @@ impl FilledNode {
             };
         let p99 = || {
             anyhow::Ok(
-                run(0, "echo", &["ping"], seconds)?
+                run(client, "echo", &["ping"], seconds)?
                     .p99_us
                     .context("no round trip")?
                     / 1e3,
@@ -260,7 +266,7 @@ impl FilledNode {
         std::thread::scope(|scope| {
             let flood = scope.spawn(|| {
                 run(
-                    1,
+                    0,
                     "flooded",
                     &["connect", "--connections=16"],
                     seconds + 0.5,
@@ -350,11 +356,15 @@ pub(crate) fn run(args: &FullNodeArgs, environment: &Environment) -> Result<bool
         );
     }
 
-    for (namespace, title) in [("full", "in the mesh"), ("direct", "outside the mesh")] {
+    for (namespace, client, title) in [
+        ("full", ON_SAME_WORKER, "on the same worker"),
+        ("full", ON_OTHER_WORKER, "on the other worker"),
+        ("direct", 1, "outside the mesh"),
+    ] {
         compare(
             &format!("p99 beside new connections ÷ alone, {title}"),
             &|node| {
-                let [alone, beside] = node.round_trips(namespace, args.rounds.seconds)?;
+                let [alone, beside] = node.round_trips(namespace, client, args.rounds.seconds)?;
                 eprintln!(
                     "  {}, {title}: p99 {alone:.2} ms alone, {beside:.2} ms beside",
                     node.title

@@ -6,13 +6,13 @@
 use std::net::IpAddr;
 use std::path::PathBuf;
 
-use anyhow::{Context as _, Result, anyhow};
+use anyhow::{Context as _, Result, anyhow, ensure};
 use clap::{Args, ValueEnum};
 use e2e::handle::waypoints::Waypoint;
-use e2e::handle::{HANG_TIMEOUT, ImpairedLink, Lab, eventually, proxy_of};
+use e2e::handle::{HANG_TIMEOUT, ImpairedLink, Lab, StartOptions, eventually, proxy_of};
 use e2e::host::environment::Environment;
 use e2e::network::link::LinkConfig;
-use e2e::topology::Node;
+use e2e::topology::{Cluster, Layout, Node};
 
 use super::RoundsArgs;
 use super::fixture::{Fixture, NodeProxy, ToolProcess, Variant, name_of};
@@ -70,6 +70,8 @@ enum Hop {
     ToWaypoint,
     /// From a waypoint on the client's node to the server's ztunnel
     FromWaypoint,
+    /// From the client's ztunnel to the east-west gateway of another network
+    EastWest,
 }
 
 impl Load {
@@ -111,11 +113,35 @@ impl<'l> Path<'l> {
             _server: ToolProcess::start(lab.exec_command(&server, &["bench-serve"]))?.0,
         };
         match hop {
-            Hop::Pods => {}
+            Hop::Pods | Hop::EastWest => {}
             Hop::ToWaypoint => path.add_waypoint(Node::B)?,
             Hop::FromWaypoint => path.add_waypoint(Node::A)?,
         }
         Ok(path)
+    }
+
+    /// In a lab with two networks, to a pod of the second.
+    fn across_networks(lab: &'l Lab) -> Result<Self> {
+        let target = [10, 96, 0, 51].into();
+        let service = format!(
+            "apiVersion: v1
+kind: Service
+metadata: {{name: far, namespace: shop, labels: {{istio.io/global: 'true'}}}}
+spec: {{selector: {{app: vault}}, clusterIP: {target}, ports: [{{name: tcp-bulk, port: {BULK_PORT}}}, {{name: tcp-echo, port: {ECHO_PORT}}}]}}
+"
+        );
+        for cluster in Cluster::ALL {
+            lab.in_cluster(cluster).apply(&service)?;
+        }
+        lab.wait_ready("shop/client")?;
+        lab.wait_ready("shop/vault")?;
+        Ok(Self {
+            lab,
+            client: "shop/client".to_owned(),
+            target,
+            proxies: vec![proxy_of(Node::A).to_owned()],
+            _server: ToolProcess::start(lab.exec_command("shop/vault", &["bench-serve"]))?.0,
+        })
     }
 
     fn add_waypoint(&mut self, node: Node) -> Result<()> {
@@ -186,6 +212,10 @@ pub(crate) fn run(args: &LinksArgs, environment: &Environment) -> Result<bool> {
             .map_err(|error| anyhow!("--links: {error}"))
     });
     let links = links.collect::<Result<Vec<_>>>()?;
+    ensure!(
+        args.ztunnel.is_none() || args.hop != Hop::EastWest,
+        "--ztunnel cannot be combined with --hop east-west"
+    );
     let other = args
         .ztunnel
         .as_deref()
@@ -197,24 +227,32 @@ pub(crate) fn run(args: &LinksArgs, environment: &Environment) -> Result<bool> {
     let start = |name, proxy| Fixture::start(environment, name, &bin_dir, proxy);
     let mut fixtures = vec![start("culvert", NodeProxy::Culvert)?];
     let mut columns = Vec::from(["no mesh", "first", "later"].map(str::to_owned));
-    // The variant is a setting of the ztunnels.
-    if args.hop != Hop::FromWaypoint {
+    // The variant is a setting of the ztunnels in a lab with one cluster.
+    let with_setting = matches!(args.hop, Hop::Pods | Hop::ToWaypoint).then_some(fixtures.len());
+    if with_setting.is_some() {
         fixtures.push(start(ALWAYS.name, NodeProxy::Variant(&ALWAYS))?);
         columns.push("first, with the setting".to_owned());
     }
     if let Some(binary) = &other {
         fixtures.push(start("other", NodeProxy::Other(binary))?);
-        columns.push(name_of(binary));
+        let name = name_of(binary);
+        columns.extend([format!("{name}, first"), format!("{name}, later")]);
     }
 
     let direct = Path::new(&fixtures[0].lab, "direct", Hop::Pods)?;
-    let meshed = fixtures
-        .iter()
-        .map(|fixture| Path::new(&fixture.lab, "culvert", args.hop));
-    let meshed = meshed.collect::<Result<Vec<_>>>()?;
-    let impaired = fixtures
-        .iter()
-        .map(|fixture| ImpairedLink::start(&fixture.lab, &LinkConfig::default()));
+    let networks = (args.hop == Hop::EastWest).then(|| start_two_networks(environment, &bin_dir));
+    let networks = networks.transpose()?;
+    let labs = fixtures.iter().map(|fixture| &fixture.lab);
+    let meshed = match &networks {
+        Some(lab) => vec![Path::across_networks(lab)?],
+        None => {
+            let paths = labs.clone().map(|lab| Path::new(lab, "culvert", args.hop));
+            paths.collect::<Result<_>>()?
+        }
+    };
+    let impaired = labs
+        .chain(&networks)
+        .map(|lab| ImpairedLink::start(lab, &LinkConfig::default()));
     let mut impaired = impaired.collect::<Result<Vec<_>>>()?;
     meshed.iter().try_for_each(Path::wait_until_it_works)?;
 
@@ -226,8 +264,8 @@ pub(crate) fn run(args: &LinksArgs, environment: &Environment) -> Result<bool> {
     for (terms, link) in args.links.iter().zip(&links) {
         impaired.iter_mut().try_for_each(|one| one.change(link))?;
         for &load in &args.loads {
-            let rounds =
-                (0..args.rounds.rounds).map(|_| round(&direct, &meshed, load, args.rounds.seconds));
+            let rounds = (0..args.rounds.rounds)
+                .map(|_| round(&direct, &meshed, with_setting, load, args.rounds.seconds));
             let rounds = rounds.collect::<Result<Vec<_>>>()?;
             let of = |value: &dyn Fn(&[f64]) -> f64| {
                 median(rounds.iter().map(|round| value(round))).unwrap_or_default()
@@ -250,13 +288,34 @@ pub(crate) fn run(args: &LinksArgs, environment: &Environment) -> Result<bool> {
     Ok(true)
 }
 
-/// One value for each column.
-fn round(direct: &Path<'_>, meshed: &[Path<'_>], load: Load, seconds: f64) -> Result<Vec<f64>> {
+fn start_two_networks(environment: &Environment, bin_dir: &std::path::Path) -> Result<Lab> {
+    let start = StartOptions {
+        name: format!("bench-networks-{}", std::process::id()),
+        executable: std::env::current_exe()?,
+        bin_dir: bin_dir.to_owned(),
+        manifests: None,
+        layout: Layout::TwoNetworks,
+        keep: false,
+        disks: Default::default(),
+        api_server: false,
+    };
+    Lab::start(environment, &start, |line| eprintln!("  networks: {line}"))
+}
+
+/// One value for each column. `with_setting` is the index of the path that always spreads.
+fn round(
+    direct: &Path<'_>,
+    meshed: &[Path<'_>],
+    with_setting: Option<usize>,
+    load: Load,
+    seconds: f64,
+) -> Result<Vec<f64>> {
     let mut values = vec![direct.measure(load, seconds)?];
     for (index, path) in meshed.iter().enumerate() {
         path.restart_proxies()?;
         values.push(path.measure(load, seconds)?);
-        if index == 0 {
+        // The setting makes later transfers no different.
+        if Some(index) != with_setting {
             values.push(path.measure(load, seconds)?);
         }
     }

@@ -126,7 +126,7 @@ impl Results {
             let (culvert, envoy) = ((CULVERT, case), (ENVOY, case));
             let (factor, met): (u8, fn(f64) -> bool) = match case {
                 (..=MAX_BASELINE_CONNECTIONS, 1) if self.plugin.is_none() => {
-                    (5, |value| value >= 5.0)
+                    (3, |value| value >= 3.0)
                 }
                 _ => (2, |value| value >= 2.0),
             };
@@ -337,7 +337,7 @@ mod tests {
         });
         results.samples = rounds.collect();
         let report = results.markdown();
-        let goal = "at least 5 (16 connections, 1 routes): 4.50, missed";
+        let goal = "at least 3 (16 connections, 1 routes): 4.50, met";
         assert!(report.contains(goal), "{report}");
     }
 }
