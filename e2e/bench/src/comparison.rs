@@ -2,6 +2,7 @@
 //! What the comparisons of an L7 proxy with Envoy share: arguments, the measured load, and goals.
 
 use std::fmt;
+use std::net::SocketAddr;
 use std::path::PathBuf;
 
 use anyhow::{Result, ensure};
@@ -64,13 +65,19 @@ impl ComparisonArgs {
             .clone()
             .or_else(|| super::envoy::find(environment));
         let envoy = envoy.filter(|_| !self.no_envoy);
-        if envoy.is_none() {
-            eprintln!(
-                "skipping Envoy: disabled, or not found by --envoy, in $ENVOY or on the PATH"
-            );
+        if envoy.is_none() && !self.no_envoy {
+            eprintln!("skipping Envoy: not found by --envoy, in $ENVOY or on the PATH");
         }
         Ok((bin_dir, envoy))
     }
+}
+
+/// A proxy under test, as the pod `bench/client` of its lab reaches it.
+pub(super) struct Target<'a> {
+    pub(super) contestant: &'static str,
+    pub(super) lab: &'a LabHandle,
+    pub(super) pid: u32,
+    pub(super) address: SocketAddr,
 }
 
 /// Runs `e2e bench-load requests ARGUMENTS` in the pod `bench/client`. Returns its result, and the CPU seconds that the

@@ -8,7 +8,7 @@
 //! Both proxies run every case in each round, and are compared within the round.
 
 mod envoy;
-mod fixture;
+pub(super) mod fixture;
 mod results;
 pub(super) mod routes;
 

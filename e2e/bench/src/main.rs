@@ -7,6 +7,7 @@ mod control_plane;
 mod data_path;
 mod gateway;
 mod instructions;
+mod loads;
 mod store;
 
 mod waypoint;
@@ -131,6 +132,11 @@ enum Bench {
         after_help = "Examples:\n  e2e bench links --rounds 3\n  e2e bench links --links delay=20ms,loss=1% --loads up --hop to-waypoint"
     )]
     Links(data_path::links::LinksArgs),
+    /// Compare the waypoint and the gateway with Envoy under gRPC, browsers' requests, tokens, uploads and TLS handshakes; needs h2load
+    #[command(
+        after_help = "Examples:\n  e2e bench loads --envoy /path/to/envoy\n  e2e bench loads --rounds 1 --seconds 1 --loads grpc-unary,jwt"
+    )]
+    Loads(loads::LoadsArgs),
     /// Compare the CPU time of a new connection with 1,000 NetworkPolicies and with none
     NetworkPolicy(data_path::RoundsArgs),
     /// Compare UDP in tunnels with a pair of plain relays: datagrams per CPU second, and added latency
@@ -155,6 +161,7 @@ impl Bench {
             Self::ControlPlane(args) => control_plane::run(args, environment),
             Self::FullNode(args) => data_path::full_node::run(args, environment),
             Self::Links(args) => data_path::links::run(args, environment),
+            Self::Loads(args) => loads::run(args, environment),
             Self::NetworkPolicy(args) => data_path::network_policies::run(args, environment),
             Self::Udp(args) => udp::run(args, environment),
             Self::Store(args) => store::run(args, environment),

@@ -8,9 +8,10 @@
 //! Both proxies run every case in each round, so that background load affects them equally.
 
 mod envoy;
-mod fixture;
+pub(super) mod fixture;
 mod linkerd;
 mod results;
+pub(super) mod tokens;
 
 use std::path::{Path, PathBuf};
 use std::time::Duration;
@@ -71,6 +72,7 @@ pub(super) fn run(args: &WaypointArgs, environment: &Environment) -> Result<bool
         plugin: args.plugin.as_ref().map(absolute).transpose()?,
         baseline: args.baseline.as_ref().map(absolute).transpose()?,
         has_linkerd: args.linkerd,
+        jwks: None,
     };
     let contestants = 1
         + usize::from(envoy.is_some())

@@ -4,6 +4,7 @@
 //!
 //! Requests and responses have fixed lengths, so that parsing at the ends does not distort the measurement.
 
+pub(crate) mod grpc;
 pub(crate) mod requests;
 mod server;
 pub(crate) mod transfers;

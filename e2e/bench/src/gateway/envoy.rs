@@ -50,6 +50,7 @@ pub(super) fn config(
         typed_config:
           "@type": {TYPE_PREFIX}.extensions.transport_sockets.tls.v3.DownstreamTlsContext
           common_tls_context:
+            alpn_protocols: [h2, http/1.1]
             tls_certificates: [{{certificate_chain: {{filename: "{listener_dir}/tls.crt"}}, private_key: {{filename: "{listener_dir}/tls.key"}}}}]
 "#
     );

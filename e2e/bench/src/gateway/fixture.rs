@@ -11,7 +11,7 @@ use serde_json::{Value, json};
 use super::envoy::{self, HTTP_PORT, HTTPS_PORT};
 use super::results::{Backend, Case, ManyRoutes};
 use super::routes::route;
-use crate::comparison::{self, CULVERT, ENVOY};
+use crate::comparison::{self, CULVERT, ENVOY, Target};
 use crate::data_path::fixture::ToolProcess;
 use crate::data_path::load::{LoadResult, REQUESTS_PORT};
 use crate::envoy::Envoy;
@@ -23,7 +23,7 @@ const ENVOY_POD: &str = "bench/envoy";
 /// New routes that are timed.
 const NEW_ROUTES: usize = 50;
 
-pub(super) struct Fixture {
+pub(crate) struct Fixture {
     envoy: Option<Envoy>,
     _servers: Vec<ToolProcess>,
     lab: Lab,
@@ -33,7 +33,7 @@ pub(super) struct Fixture {
 }
 
 impl Fixture {
-    pub(super) fn start(
+    pub(crate) fn start(
         environment: &Environment,
         bin_dir: &Path,
         envoy: Option<&Path>,
@@ -111,20 +111,38 @@ impl Fixture {
         [CULVERT].into_iter().chain(envoy).collect()
     }
 
-    /// Runs the load. Returns its result and the CPU seconds used by the contestant.
-    pub(super) fn measure(
-        &self,
-        contestant: &str,
-        case: Case,
-        seconds: f64,
-    ) -> Result<(LoadResult, f64)> {
+    /// Returns each contestant's HTTPS listener.
+    pub(crate) fn https_targets(&self) -> Result<Vec<Target<'_>>> {
+        let contestants = self.contestants().into_iter();
+        contestants
+            .map(|name| self.target(name, HTTPS_PORT))
+            .collect()
+    }
+
+    fn target(&self, contestant: &'static str, port: u16) -> Result<Target<'_>> {
         let (pod, pid) = match (&self.envoy, contestant) {
             (Some(envoy), ENVOY) => (ENVOY_POD, envoy.pid()?),
             _ => (self.gateway.as_str(), self.lab.process(&self.gateway)?.pid),
         };
+        Ok(Target {
+            contestant,
+            lab: &self.lab,
+            pid,
+            address: self.lab.v4(pod, port)?,
+        })
+    }
+
+    /// Runs the load. Returns its result and the CPU seconds used by the contestant.
+    pub(super) fn measure(
+        &self,
+        contestant: &'static str,
+        case: Case,
+        seconds: f64,
+    ) -> Result<(LoadResult, f64)> {
         let port = if case.tls { HTTPS_PORT } else { HTTP_PORT };
+        let target = self.target(contestant, port)?;
         let mut arguments = vec![
-            self.lab.v4(pod, port)?.to_string(),
+            target.address.to_string(),
             format!("--connections={}", case.connections()),
             format!("--seconds={seconds}"),
             format!("--host={}", case.backend.host()),
@@ -135,7 +153,7 @@ impl Fixture {
                 .then(|| format!("--tls-root={}", self.certificate.display())),
         );
         let arguments: Vec<&str> = arguments.iter().map(String::as_str).collect();
-        comparison::measure(&self.lab, pid, &arguments)
+        comparison::measure(&self.lab, target.pid, &arguments)
             .with_context(|| format!("{case} through {contestant}"))
     }
 

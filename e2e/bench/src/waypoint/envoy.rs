@@ -9,6 +9,7 @@
 use std::fmt::Write as _;
 use std::net::SocketAddr;
 
+use super::tokens::ISSUER;
 use crate::envoy::config::{self, TYPE_PREFIX};
 use crate::envoy::tls_context;
 
@@ -27,16 +28,45 @@ fn wasm_filter(module: &str) -> String {
     )
 }
 
-/// Returns the configuration. Requests with `x-version: v0` match the last of `routes` routes.
-pub(super) fn config(dir: &str, server: SocketAddr, routes: usize, plugin: Option<&str>) -> String {
-    let mut table = String::new();
-    for value in (1..routes).chain([0]) {
+fn jwt_filter(jwks: &str) -> String {
+    format!(
+        r#"          - name: envoy.filters.http.jwt_authn
+            typed_config:
+              "@type": {TYPE_PREFIX}.extensions.filters.http.jwt_authn.v3.JwtAuthentication
+              providers:
+                issuer: {{issuer: "{ISSUER}", audiences: [bench], local_jwks: {{inline_string: '{jwks}'}}, jwt_cache_config: {{}}}}
+              rules: [{{match: {{path: /account}}, requires: {{provider_name: issuer}}}}]
+"#
+    )
+}
+
+const GRPC_ROUTE: &str = "              - {match: {prefix: /, headers: [{name: x-version, string_match: {exact: grpc}}]}, route: {cluster: grpc, timeout: 0s}}
+";
+
+const LOADS_POLICY: &str = "                  loads:
+                    permissions: [{url_path: {path: {exact: /account}}}, {url_path: {path: {exact: /upload}}}, {url_path: {path: {prefix: /bench.Echo/}}}]
+                    principals: [{any: true}]
+";
+
+pub(super) struct Settings<'a> {
+    /// Requests with `x-version: v0` match the last of these.
+    pub(super) routes: usize,
+    pub(super) plugin: Option<&'a str>,
+    /// With these keys, the requests of `bench loads` are accepted too.
+    pub(super) jwks: Option<&'a str>,
+}
+
+pub(super) fn config(dir: &str, server: SocketAddr, settings: &Settings<'_>) -> String {
+    let jwt = settings.jwks.map(jwt_filter).unwrap_or_default();
+    let policy = settings.jwks.map_or("", |_| LOADS_POLICY);
+    let mut table = settings.jwks.map_or("", |_| GRPC_ROUTE).to_owned();
+    for value in (1..settings.routes).chain([0]) {
         let _ = writeln!(
             table,
             "              - {{match: {{prefix: /, headers: [{{name: x-version, string_match: {{exact: v{value}}}}}]}}, route: {{cluster: server, timeout: 0s}}}}"
         );
     }
-    let plugin = plugin.map(wasm_filter).unwrap_or_default();
+    let plugin = settings.plugin.map(wasm_filter).unwrap_or_default();
     let inbound = tls_context(dir, 12);
     let access_log = config::access_log(dir);
     let listeners = format!(
@@ -85,7 +115,7 @@ pub(super) fn config(dir: &str, server: SocketAddr, routes: usize, plugin: Optio
               domains: ["*"]
               routes:
 {table}          http_filters:
-          - name: envoy.filters.http.rbac
+{jwt}          - name: envoy.filters.http.rbac
             typed_config:
               "@type": {TYPE_PREFIX}.extensions.filters.http.rbac.v3.RBAC
               rules:
@@ -94,15 +124,25 @@ pub(super) fn config(dir: &str, server: SocketAddr, routes: usize, plugin: Optio
                   front:
                     permissions: [{{and_rules: {{rules: [{{header: {{name: ":method", string_match: {{exact: GET}}}}}}, {{url_path: {{path: {{exact: /sixty-four}}}}}}]}}}}]
                     principals: [{{any: true}}]
-{plugin}          - name: envoy.filters.http.router
+{policy}{plugin}          - name: envoy.filters.http.router
             typed_config: {{"@type": {TYPE_PREFIX}.extensions.filters.http.router.v3.Router}}
 "#
     );
-    let clusters = "  - name: requests
-    circuit_breakers: {thresholds: [{max_connections: 100000, max_pending_requests: 100000, max_requests: 100000}]}
+    let clusters = format!(
+        r#"  - name: requests
+    circuit_breakers: {{thresholds: [{{max_connections: 100000, max_pending_requests: 100000, max_requests: 100000}}]}}
     load_assignment:
       cluster_name: requests
-      endpoints: [{lb_endpoints: [{endpoint: {address: {envoy_internal_address: {server_listener_name: requests}}}}]}]
-";
-    config::with_tunnel(dir, server, &listeners, clusters)
+      endpoints: [{{lb_endpoints: [{{endpoint: {{address: {{envoy_internal_address: {{server_listener_name: requests}}}}}}}}]}}]
+  - name: grpc
+    load_assignment:
+      cluster_name: grpc
+      endpoints: [{{lb_endpoints: [{{endpoint: {{address: {{envoy_internal_address: {{server_listener_name: onward}}}}}}}}]}}]
+    typed_extension_protocol_options:
+      envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
+        "@type": {TYPE_PREFIX}.extensions.upstreams.http.v3.HttpProtocolOptions
+        explicit_http_config: {{http2_protocol_options: {{}}}}
+"#
+    );
+    config::with_tunnel(dir, server, &listeners, &clusters)
 }

@@ -9,7 +9,8 @@ use anyhow::{Context as _, Result, ensure};
 
 use super::envoy;
 use super::linkerd::{LINKERD, Sidecars};
-use crate::comparison::{self, CULVERT, ENVOY};
+use super::tokens::ISSUER;
+use crate::comparison::{self, CULVERT, ENVOY, Target};
 use crate::data_path::fixture::{ToolProcess, mesh_manifests};
 use crate::data_path::load::{LoadResult, REQUESTS_PORT};
 use crate::envoy::{Envoy, HBONE_PORT};
@@ -47,11 +48,15 @@ const BASELINE_WAYPOINT: Waypoint = Waypoint {
     ..WAYPOINT
 };
 
-/// The absolute paths of a Wasm module for all contestants, and of the program for [`BASELINE`].
-pub(super) struct Variants {
-    pub(super) plugin: Option<String>,
-    pub(super) baseline: Option<String>,
-    pub(super) has_linkerd: bool,
+#[derive(Default)]
+pub(crate) struct Variants {
+    /// The absolute path of a Wasm module for all contestants.
+    pub(crate) plugin: Option<String>,
+    /// The absolute path of the program for [`BASELINE`].
+    pub(crate) baseline: Option<String>,
+    pub(crate) has_linkerd: bool,
+    /// The keys of an issuer. With them, the proxies also accept the requests of `bench loads`.
+    pub(crate) jwks: Option<String>,
 }
 
 impl Variants {
@@ -69,7 +74,7 @@ impl Variants {
     }
 }
 
-pub(super) struct Fixture {
+pub(crate) struct Fixture {
     lab: Lab,
     variants: Variants,
     envoy: Option<(Envoy, PathBuf)>,
@@ -78,7 +83,7 @@ pub(super) struct Fixture {
 }
 
 impl Fixture {
-    pub(super) fn start(
+    pub(crate) fn start(
         environment: &Environment,
         bin_dir: &Path,
         envoy: Option<PathBuf>,
@@ -135,8 +140,12 @@ impl Fixture {
         // Stop the old Envoy first, to free its port and base ID.
         self.envoy = None;
         let server = self.lab.v4("bench/server", REQUESTS_PORT)?;
-        let make_config =
-            |dir: &str| envoy::config(dir, server, routes, self.variants.plugin.as_deref());
+        let settings = envoy::Settings {
+            routes,
+            plugin: self.variants.plugin.as_deref(),
+            jwks: self.variants.jwks.as_deref(),
+        };
+        let make_config = |dir: &str| envoy::config(dir, server, &settings);
         let pod = ENVOY_GATEWAY.pod();
         let running = Envoy::start(&self.lab, &pod, (&binary, 30), HBONE_PORT, make_config)?;
         self.envoy = Some((running, binary));
@@ -182,6 +191,19 @@ impl Fixture {
             .chain(envoy)
             .chain(linkerd)
             .collect()
+    }
+
+    /// Returns each contestant's service.
+    pub(crate) fn targets(&self) -> Result<Vec<Target<'_>>> {
+        let target = |contestant| {
+            Ok(Target {
+                contestant,
+                lab: self.lab_of(contestant),
+                pid: self.pid(contestant)?,
+                address: service_address(contestant).parse()?,
+            })
+        };
+        self.contestants().into_iter().map(target).collect()
     }
 
     fn lab_of(&self, contestant: &str) -> &Lab {
@@ -416,7 +438,7 @@ spec:
   selector: {{app: server}}
   clusterIP: 10.96.0.{number}
   clusterIPs: [10.96.0.{number}]
-  ports: [{{name: http, port: 80, targetPort: {REQUESTS_PORT}}}]
+  ports: [{{name: http, port: 80, targetPort: {REQUESTS_PORT}}}, {{name: grpc, port: 81, targetPort: {REQUESTS_PORT}}}]
 ---
 "
         );
@@ -453,5 +475,27 @@ spec:
     to: [{{operation: {{methods: [GET], paths: [/sixty-four]}}}}]
 "
     );
+    if let Some(jwks) = &variants.jwks {
+        let _ = write!(
+            text,
+            "  - from: [{{source: {{principals: [cluster.local/ns/bench/sa/client]}}}}]
+    to: [{{operation: {{methods: [POST], paths: [/upload, '/bench.Echo/*']}}}}]
+  - from: [{{source: {{requestPrincipals: ['{ISSUER}/*']}}}}]
+    to: [{{operation: {{methods: [GET], paths: [/account]}}}}]
+---
+apiVersion: security.istio.io/v1
+kind: RequestAuthentication
+metadata: {{name: front, namespace: bench}}
+spec: {{targetRefs: {services}, jwtRules: [{{issuer: '{ISSUER}', audiences: [bench], jwks: '{jwks}'}}]}}
+---
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata: {{name: grpc, namespace: bench}}
+spec:
+  parentRefs: {services}
+  rules: [{{matches: [{{headers: [{{name: x-version, value: grpc}}]}}], backendRefs: [{{name: server, port: 81}}]}}]
+"
+        );
+    }
     text
 }

@@ -20,16 +20,26 @@ use tokio_rustls::TlsConnector;
 use tokio_rustls::client::TlsStream;
 use tokio_util::either::Either;
 
-use super::{CHUNK_SIZE, IO_TIMEOUT};
+use super::{CHUNK_SIZE, IO_TIMEOUT, grpc};
 
 const HEAD_END: &[u8] = b"\r\n\r\n";
-const BODY_LEN: usize = 64;
+pub(crate) const BODY_LEN: usize = 64;
+pub(crate) const PAGE_LEN: usize = 4 << 10;
 const LARGE_BODY_LEN: usize = 1 << 20;
 const LARGE_REQUEST_START: &str = "GET /mebibyte ";
 /// Maximum length of a message head.
 const MAX_HEAD_LEN: usize = 16 << 10;
 
 static LARGE_RESPONSE: LazyLock<Vec<u8>> = LazyLock::new(|| super::response_with(LARGE_BODY_LEN));
+
+static PAGE_RESPONSE: LazyLock<Vec<u8>> = LazyLock::new(|| {
+    let head = format!(
+        "HTTP/1.1 200 OK\r\ncontent-type: text/html; charset=utf-8\r\ncontent-length: {PAGE_LEN}\r\n\
+         date: Mon, 04 Jan 2027 12:00:00 GMT\r\ncache-control: private, max-age=0\r\netag: \"5d41402abc4b2a76\"\r\n\
+         vary: accept-encoding\r\nx-content-type-options: nosniff\r\n\r\n"
+    );
+    [head.into_bytes(), vec![b'.'; PAGE_LEN]].concat()
+});
 
 /// What a request asks for.
 #[derive(Debug, Clone, Default, Args)]
@@ -150,25 +160,52 @@ fn connector(root: CertificateDer<'static>) -> Result<TlsConnector> {
     Ok(Arc::new(config).into())
 }
 
-/// Responds to every request on the connection: with a large body if it asks for one, otherwise with `response`.
+/// Serves gRPC or HTTP/1.1. A request gets `response`, unless it asks for a page or a large body.
 pub(super) async fn serve(mut socket: TcpStream, response: &[u8]) -> io::Result<()> {
+    let mut start = [0; 2];
+    socket.peek(&mut start).await?;
+    // The preface of HTTP/2 starts with the method PRI.
+    if start == *b"PR" {
+        return grpc::serve(socket).await.map_err(io::Error::other);
+    }
+
     let mut buffer: Vec<u8> = Vec::with_capacity(MAX_HEAD_LEN);
     loop {
-        while let Some(end) = memmem::find(&buffer, HEAD_END) {
-            let response = match buffer.starts_with(LARGE_REQUEST_START.as_bytes()) {
-                true => &LARGE_RESPONSE,
-                false => response,
+        while let Some(length) = request_len(&buffer)?.filter(|length| *length <= buffer.len()) {
+            let response = if buffer.starts_with(LARGE_REQUEST_START.as_bytes()) {
+                &LARGE_RESPONSE
+            } else if buffer.starts_with(b"GET /page ") {
+                &PAGE_RESPONSE
+            } else {
+                response
             };
-            buffer.drain(..end + HEAD_END.len());
+            buffer.drain(..length);
             socket.write_all(response).await?;
-        }
-        if buffer.len() > MAX_HEAD_LEN {
-            return Err(io::Error::other("request head too long"));
         }
         if socket.read_buf(&mut buffer).await? == 0 {
             return Ok(());
         }
     }
+}
+
+/// The length of the first request with its body, once its head is complete.
+fn request_len(buffer: &[u8]) -> io::Result<Option<usize>> {
+    let Some(end) = memmem::find(buffer, HEAD_END) else {
+        if buffer.len() > MAX_HEAD_LEN {
+            return Err(io::Error::other("request head too long"));
+        }
+        return Ok(None);
+    };
+    let head_len = end + HEAD_END.len();
+    if !buffer.starts_with(b"POST ") {
+        return Ok(Some(head_len));
+    }
+
+    let head = String::from_utf8_lossy(&buffer[..end]).to_ascii_lowercase();
+    let mut lines = head.lines();
+    let body_len = lines.find_map(|line| line.strip_prefix("content-length: ")?.parse().ok());
+    let body_len: usize = body_len.ok_or_else(|| io::Error::other("a POST without a length"))?;
+    Ok(Some(head_len + body_len))
 }
 
 #[cfg(test)]
