@@ -85,6 +85,11 @@ jobs:
         sudo apt-get update
         sudo apt-get install --yes crossbuild-essential-arm64
         rustup target add aarch64-unknown-linux-gnu
+    # h2load, for the profile of the proxies.
+    - if: matrix.arch == 'amd64'
+      run: |
+        sudo apt-get update
+        sudo apt-get install --yes nghttp2-client
     - uses: ./.github/actions/as-root
       with:
         run: scripts/release --registry "$REGISTRY" --arch "$RELEASE_ARCH"
