@@ -57,7 +57,7 @@ pub(crate) struct FullNodeArgs {
     #[command(flatten)]
     rounds: RoundsArgs,
     /// Mesh pods on the full node
-    #[arg(long, default_value_t = 250, value_parser = clap::value_parser!(u16).range(20..))]
+    #[arg(long, default_value_t = 250, value_parser = clap::value_parser!(u16).range(30..))]
     pods: u16,
     /// Seconds over which idle CPU time is measured
     #[arg(long, default_value_t = 60)]
