@@ -298,7 +298,7 @@ spec:
       - {key: "cni.istio.io/not-ready", operator: Exists}
       containers:
       - name: discovery
-        image: "registry.invalid/culvert/istiod-lite:0.2.0"
+        image: "registry.invalid/culvert/istiod-lite:0.3.0"
         args:
         - --source=kubernetes
         - --state=/var/lib/istiod-lite
@@ -307,7 +307,7 @@ spec:
         env:
         - {"name":"POD_NAME","valueFrom":{"fieldRef":{"fieldPath":"metadata.name"}}}
         - {"name":"CLUSTER_ID","value":"Kubernetes"}
-        - {"name":"WAYPOINT_IMAGE","value":"registry.invalid/culvert/waypoint:0.2.0"}
+        - {"name":"WAYPOINT_IMAGE","value":"registry.invalid/culvert/waypoint:0.3.0"}
         - {"name":"RUST_LOG","value":"info"}
         - {"name":"RUST_BACKTRACE","value":"1"}
         - {"name":"LOG_FORMAT","value":"json"}

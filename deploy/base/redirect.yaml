@@ -206,7 +206,7 @@ spec:
         appArmorProfile: {type: Unconfined}
       containers:
       - name: install-cni
-        image: "registry.invalid/culvert/redirect:0.2.0"
+        image: "registry.invalid/culvert/redirect:0.3.0"
         args:
         - --source=kubernetes
         - --node-name=$(NODE_NAME)

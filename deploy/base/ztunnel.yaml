@@ -48,7 +48,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
       - name: istio-proxy
-        image: "registry.invalid/culvert/ztunnel:0.2.0"
+        image: "registry.invalid/culvert/ztunnel:0.3.0"
         args: [proxy, ztunnel]
         env:
         - {"name":"CA_ADDRESS","value":"istiod.istio-system.svc:15012"}

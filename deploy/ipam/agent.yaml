@@ -134,7 +134,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
       - name: ipam
-        image: "registry.invalid/culvert/ipam:0.2.0"
+        image: "registry.invalid/culvert/ipam:0.3.0"
         args: [agent]
         env:
         - {"name":"NODE_NAME","valueFrom":{"fieldRef":{"fieldPath":"spec.nodeName"}}}

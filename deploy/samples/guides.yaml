@@ -59,7 +59,7 @@ spec:
   serviceAccountName: web
   containers:
   - name: app
-    image: registry.invalid/culvert/app:0.2.0
+    image: registry.invalid/culvert/app:0.3.0
     env: [{name: POD_NAME, value: web-a}]
     readinessProbe: {httpGet: {path: /healthz, port: 8080}}
 ---
@@ -70,7 +70,7 @@ spec:
   serviceAccountName: web
   containers:
   - name: app
-    image: registry.invalid/culvert/app:0.2.0
+    image: registry.invalid/culvert/app:0.3.0
     env: [{name: POD_NAME, value: web-b}]
     readinessProbe: {httpGet: {path: /healthz, port: 8080}}
 ---
@@ -100,7 +100,7 @@ spec:
   serviceAccountName: vault
   containers:
   - name: app
-    image: registry.invalid/culvert/app:0.2.0
+    image: registry.invalid/culvert/app:0.3.0
     env: [{name: POD_NAME, value: vault}]
     readinessProbe: {httpGet: {path: /healthz, port: 8080}}
 ---
@@ -122,7 +122,7 @@ spec:
   serviceAccountName: ledger
   containers:
   - name: app
-    image: registry.invalid/culvert/app:0.2.0
+    image: registry.invalid/culvert/app:0.3.0
     env: [{name: POD_NAME, value: ledger}]
     readinessProbe: {httpGet: {path: /healthz, port: 8080}}
 ---

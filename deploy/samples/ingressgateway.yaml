@@ -34,7 +34,7 @@ spec:
         sysctls: [{name: net.ipv4.ip_unprivileged_port_start, value: "0"}]
       containers:
       - name: istio-proxy
-        image: registry.invalid/culvert/waypoint:0.2.0
+        image: registry.invalid/culvert/waypoint:0.3.0
         args: [proxy, router]
         env:
         - {name: PROXY_MODE, value: gateway}

@@ -16,7 +16,7 @@ spec:
       securityContext: {runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}}
       containers:
       - name: app
-        image: registry.invalid/culvert/app:0.2.0
+        image: registry.invalid/culvert/app:0.3.0
         env: [{name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}]
         readinessProbe: {httpGet: {path: /healthz, port: 8080}, periodSeconds: 2}
         securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
@@ -51,7 +51,7 @@ spec:
       securityContext: {runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}}
       containers:
       - name: app
-        image: registry.invalid/culvert/app:0.2.0
+        image: registry.invalid/culvert/app:0.3.0
         env: [{name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}]
         readinessProbe: {httpGet: {path: /healthz, port: 8080}, periodSeconds: 2}
         securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}
@@ -75,7 +75,7 @@ spec:
       securityContext: {runAsNonRoot: true, seccompProfile: {type: RuntimeDefault}}
       containers:
       - name: app
-        image: registry.invalid/culvert/app:0.2.0
+        image: registry.invalid/culvert/app:0.3.0
         env: [{name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}]
         readinessProbe: {httpGet: {path: /healthz, port: 8080}, periodSeconds: 2}
         securityContext: {allowPrivilegeEscalation: false, capabilities: {drop: [ALL]}}

@@ -15,7 +15,7 @@ spec:
   serviceAccountName: web
   containers:
   - name: app
-    image: registry.invalid/culvert/app:0.2.0
+    image: registry.invalid/culvert/app:0.3.0
     readinessProbe: {httpGet: {path: /healthz, port: 8080}}
 ---
 apiVersion: v1
@@ -29,7 +29,7 @@ spec:
   serviceAccountName: database
   containers:
   - name: app
-    image: registry.invalid/culvert/app:0.2.0
+    image: registry.invalid/culvert/app:0.3.0
     readinessProbe: {httpGet: {path: /healthz, port: 8080}}
 ---
 apiVersion: v1

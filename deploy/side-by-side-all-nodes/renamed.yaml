@@ -298,7 +298,7 @@ spec:
       - {key: "cni.istio.io/not-ready", operator: Exists}
       containers:
       - name: discovery
-        image: "registry.invalid/culvert/istiod-lite:0.2.0"
+        image: "registry.invalid/culvert/istiod-lite:0.3.0"
         args:
         - --source=kubernetes
         - --state=/var/lib/istiod-lite
@@ -308,7 +308,7 @@ spec:
         env:
         - {"name":"POD_NAME","valueFrom":{"fieldRef":{"fieldPath":"metadata.name"}}}
         - {"name":"CLUSTER_ID","value":"Kubernetes"}
-        - {"name":"WAYPOINT_IMAGE","value":"registry.invalid/culvert/waypoint:0.2.0"}
+        - {"name":"WAYPOINT_IMAGE","value":"registry.invalid/culvert/waypoint:0.3.0"}
         - {"name":"RUST_LOG","value":"info"}
         - {"name":"RUST_BACKTRACE","value":"1"}
         - {"name":"LOG_FORMAT","value":"json"}
@@ -553,7 +553,7 @@ spec:
         appArmorProfile: {type: Unconfined}
       containers:
       - name: install-cni
-        image: "registry.invalid/culvert/redirect:0.2.0"
+        image: "registry.invalid/culvert/redirect:0.3.0"
         args:
         - --source=kubernetes
         - --node-name=$(NODE_NAME)
@@ -667,7 +667,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
       - name: istio-proxy
-        image: "registry.invalid/culvert/ztunnel:0.2.0"
+        image: "registry.invalid/culvert/ztunnel:0.3.0"
         args: [proxy, ztunnel]
         env:
         - {"name":"CA_ADDRESS","value":"istiod-culvert.istio-system.svc:15012"}

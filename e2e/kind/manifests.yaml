@@ -52,7 +52,7 @@ spec:
       securityContext: {runAsNonRoot: true, runAsUser: 1000, seccompProfile: {type: RuntimeDefault}}
       containers:
       - name: app
-        image: registry.invalid/culvert/app:0.2.0
+        image: registry.invalid/culvert/app:0.3.0
         imagePullPolicy: IfNotPresent
         env: [{name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}]
         readinessProbe: {httpGet: {path: /healthz, port: 8080}, periodSeconds: 2}
@@ -68,7 +68,7 @@ spec:
   securityContext: {runAsNonRoot: true, runAsUser: 1000, seccompProfile: {type: RuntimeDefault}}
   containers:
   - name: app
-    image: registry.invalid/culvert/app:0.2.0
+    image: registry.invalid/culvert/app:0.3.0
     imagePullPolicy: IfNotPresent
     env: [{name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}]
     readinessProbe: {httpGet: {path: /healthz, port: 8080}, periodSeconds: 2}
@@ -84,7 +84,7 @@ spec:
   securityContext: {runAsNonRoot: true, runAsUser: 1000, seccompProfile: {type: RuntimeDefault}}
   containers:
   - name: app
-    image: registry.invalid/culvert/app:0.2.0
+    image: registry.invalid/culvert/app:0.3.0
     imagePullPolicy: IfNotPresent
     env: [{name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}]
     readinessProbe: {httpGet: {path: /healthz, port: 8080}, periodSeconds: 2}
@@ -100,7 +100,7 @@ spec:
   securityContext: {runAsNonRoot: true, runAsUser: 1000, seccompProfile: {type: RuntimeDefault}}
   containers:
   - name: app
-    image: registry.invalid/culvert/app:0.2.0
+    image: registry.invalid/culvert/app:0.3.0
     imagePullPolicy: IfNotPresent
     env: [{name: POD_NAME, valueFrom: {fieldRef: {fieldPath: metadata.name}}}]
     readinessProbe: {httpGet: {path: /healthz, port: 8080}, periodSeconds: 2}

@@ -89,7 +89,7 @@ spec:
         seccompProfile: {type: RuntimeDefault}
       containers:
       - name: ipam
-        image: "registry.invalid/culvert/ipam:0.2.0"
+        image: "registry.invalid/culvert/ipam:0.3.0"
         args: [operator]
         env:
         - {"name":"ADMIN_ADDRESS","value":"[::]:9234"}
