@@ -20,9 +20,8 @@ metadata:
 spec:
   selector:
     matchLabels: {app: ztunnel}
-  # The new pod takes over the listeners. The old pod resumes if the new one fails within minReadySeconds. After that it is
-  # terminated, and moves its open connections to the new pod.
-  minReadySeconds: 5
+  # The new pod takes over the listeners, and becomes ready 5 s later. The old pod resumes if it fails before that, and is
+  # otherwise terminated and moves its open connections. Do not add minReadySeconds, which can stall a rollout with maxSurge.
   updateStrategy:
     type: RollingUpdate
     rollingUpdate: {"maxSurge":1,"maxUnavailable":0}

@@ -5,7 +5,7 @@ use std::path::Path;
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 
 use anyhow::{Result, ensure};
-use e2e::handle::{HANG_TIMEOUT, Lab, STRICT_POLICY, SharedLab, eventually, proxy_of};
+use e2e::handle::{HANG_TIMEOUT, Lab, STRICT_POLICY, SharedLab, proxy_of};
 use e2e::harness::load::{BackgroundLoad, LoadProfile, now};
 use e2e::harness::rollout::HandoverCounts;
 use e2e::lab::ca::Ca;
@@ -122,30 +122,17 @@ fn a_rollout_restart_moves_open_connections_to_new_ztunnel_pods() -> Result<()> 
 
     let namespace = "--namespace=istio-system";
     kubectl(lab, &["rollout", "restart", namespace, "daemonset/ztunnel"])?;
-    eventually("the rollout is complete", HANG_TIMEOUT, || {
-        let status = [
+    let timeout = format!("--timeout={}s", HANG_TIMEOUT.as_secs());
+    kubectl(
+        lab,
+        &[
             "rollout",
             "status",
             namespace,
             "daemonset/ztunnel",
-            "--timeout=30s",
-        ];
-        kubectl(lab, &status).or_else(|error| {
-            // The controller can lose its timer for `minReadySeconds` to an earlier one. Any change wakes it.
-            let note = format!("lab.culvert/woken={}", now());
-            kubectl(
-                lab,
-                &[
-                    "annotate",
-                    "--overwrite",
-                    namespace,
-                    "daemonset/ztunnel",
-                    &note,
-                ],
-            )?;
-            Err(error)
-        })
-    })?;
+            &timeout,
+        ],
+    )?;
     for old in &old_pods {
         lab.wait_gone(&old.pod.to_string())?;
     }

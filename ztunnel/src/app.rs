@@ -178,7 +178,8 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         stats: Routes::new().metrics(metrics.clone()),
         readiness: Routes::new().readiness(readiness.clone()),
     };
-    let hot_restart = HotRestart::start(&config, routes, predecessors, &admin_drain).await?;
+    let hot_restart =
+        HotRestart::start(&config, routes, predecessors, &readiness, &admin_drain).await?;
 
     let handlers = xds_handlers(&mesh, &certificates, &recorder, demand);
     let plane = config.xds.clone().map(ControlPlane::new).transpose();

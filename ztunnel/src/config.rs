@@ -123,6 +123,8 @@ pub struct HandoverConfig {
     pub deadline: Duration,
     /// How long the replaced process stays ready to resume if its successor fails. The default depends on the successor.
     pub probation: Option<Duration>,
+    /// How long a process that has replaced one in another pod serves before it reports that it is ready.
+    pub ready_delay: Duration,
     /// How long the replaced process keeps trying to move connections that are being opened or reset.
     pub settle_timeout: Duration,
     /// How long after the probation the replaced process keeps the state that only new connections need.

@@ -21,9 +21,8 @@ metadata:
 spec:
   selector:
     matchLabels: {app: ztunnel{{ $suffix }}}
-  # The new pod takes over the listeners. The old pod resumes if the new one fails within minReadySeconds. After that it is
-  # terminated, and moves its open connections to the new pod.
-  minReadySeconds: 5
+  # The new pod takes over the listeners, and becomes ready 5 s later. The old pod resumes if it fails before that, and is
+  # otherwise terminated and moves its open connections. Do not add minReadySeconds, which can stall a rollout with maxSurge.
   {{- $rolling := (.Values.ztunnel.updateStrategy).rollingUpdate | default dict }}
   {{- if not (or (has (toString (dig "maxSurge" 1 $rolling)) (list "0" "0%")) (has (toString (dig "maxUnavailable" 0 $rolling)) (list "0" "0%"))) }}
   {{- fail "ztunnel.updateStrategy.rollingUpdate: Kubernetes takes only one of maxSurge and maxUnavailable. Set maxSurge, which keeps open connections, or add maxSurge=0" }}

@@ -60,20 +60,13 @@ pub(super) fn object() -> Result<Value> {
     Ok(serde_json::to_value(daemon_set)?)
 }
 
-/// Waits until every pod has been ready for `minReadySeconds`. The controller has one timer for each DaemonSet, so a
-/// rollout that starts earlier can lose its timer and stall.
+/// Waits until the DaemonSet has an available pod on every node.
 pub(super) async fn wait_available(admin: &Admin) -> Result<()> {
     let object = object()?;
     loop {
         let current: DaemonSet = serde_json::from_value(admin.get(&object).await?)?;
         let status = current.status.unwrap_or_default();
         if status.number_available == Some(status.desired_number_scheduled) {
-            // A timer that the controller set just before may still be pending, and nothing shows when it has fired.
-            let seconds = current
-                .spec
-                .and_then(|spec| spec.min_ready_seconds)
-                .unwrap_or_default();
-            tokio::time::sleep(Duration::from_secs(u64::from(seconds.unsigned_abs()) + 1)).await;
             return Ok(());
         }
         tokio::time::sleep(POLL_INTERVAL).await;

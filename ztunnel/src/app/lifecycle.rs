@@ -16,7 +16,7 @@ use capture::{Netns, NetnsId};
 use futures_util::FutureExt as _;
 use identity::Certificates;
 use mesh::PodUid;
-use ops::health::Readiness;
+use ops::health::{Readiness, ReadyHandle};
 use ops::shutdown::{DrainSignal, Shutdown};
 use parking_lot::Mutex;
 use proto::handover::Hello;
@@ -37,6 +37,8 @@ use crate::pods::Proxies;
 
 /// The socket name under which channels to earlier, still draining processes are passed on.
 const PREDECESSOR_CHANNEL: &str = "predecessor";
+/// The part of the readiness that is pending until a successor in another pod has served for the ready delay.
+const PROBATION_PART: &str = "probation";
 /// How often readiness is polled before the takeover.
 const READINESS_POLL_INTERVAL: Duration = Duration::from_millis(20);
 /// How long a replaced process waits for the commit of a batch that it has accepted.
@@ -57,6 +59,11 @@ pub(crate) struct HotRestart {
     config: HandoverConfig,
     hello: Hello,
     predecessor: Option<Arc<Predecessor>>,
+    /// Set if the predecessor runs in another pod, which a rollout deletes as soon as this process is ready.
+    ///
+    /// The DaemonSet's `minReadySeconds` cannot keep that pod. Its controller has one timer for all pods, and does not
+    /// set it again for a surge pod. So a rollout stalls if another pod became ready just before, or a node's clock is ahead.
+    probation_passed: Option<ReadyHandle>,
     predecessors: Arc<Predecessors>,
     ports: AdminPorts,
     routes: AdminRoutes,
@@ -83,6 +90,7 @@ impl HotRestart {
         config: &Config,
         routes: AdminRoutes,
         predecessors: Arc<Predecessors>,
+        readiness: &Readiness,
         end: &DrainSignal,
     ) -> anyhow::Result<Self> {
         let hello = hello().context("cannot open ztunnel's network namespace")?;
@@ -97,11 +105,16 @@ impl HotRestart {
             },
             None => None,
         };
+        let probation_passed = predecessor
+            .as_ref()
+            .filter(|predecessor| !predecessor.is_in(own_netns))
+            .map(|_| readiness.register(PROBATION_PART));
         let (replaced, _) = ops::shutdown::channel();
         let hot_restart = Self {
             config: config.handover.clone(),
             hello,
             predecessor: predecessor.map(Arc::new),
+            probation_passed,
             predecessors,
             ports: config.ports,
             routes,
@@ -131,7 +144,7 @@ impl HotRestart {
         self.replaced.subscribe()
     }
 
-    /// Takes over once this process is ready, waits to be replaced, moves the open connections and drains the rest.
+    /// Takes over once this process can serve, waits to be replaced, moves the open connections and drains the rest.
     /// Once the process is `terminating`, returns as soon as no more connections can move.
     ///
     /// # Errors
@@ -145,7 +158,7 @@ impl HotRestart {
         let mut receiving = None;
         if let Some(predecessor) = &self.predecessor {
             let taking_over = async {
-                while readiness.report().is_err() {
+                while !matches!(readiness.pending()[..], [] | [PROBATION_PART]) {
                     sleep(READINESS_POLL_INTERVAL).await;
                 }
                 self.take_over(predecessor, &state.proxies).await
@@ -244,6 +257,13 @@ impl HotRestart {
             }
         }
         proxies.set_taken_over();
+        if let Some(passed) = self.probation_passed.clone() {
+            let delay = self.config.ready_delay;
+            ops::task::spawn("probation", async move {
+                sleep(delay).await;
+                passed.ready();
+            });
+        }
         if self.admin_servers.lock().is_none() {
             self.start_admin_servers(sockets)?;
         }

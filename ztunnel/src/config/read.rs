@@ -267,6 +267,7 @@ pub(super) fn handover(reader: &mut Reader<'_>, inpod: &InPodConfig) -> Handover
         ),
         deadline: reader.duration("HANDOVER_DRAIN_DEADLINE"),
         probation: reader.optional_duration("HANDOVER_PROBATION"),
+        ready_delay: reader.duration("HANDOVER_READY_DELAY"),
         settle_timeout: reader.duration("HANDOVER_SETTLE_TIMEOUT"),
         trim_delay: reader.duration("HANDOVER_TRIM_DELAY"),
     }

@@ -91,6 +91,7 @@ fn an_empty_environment_yields_the_defaults() {
     assert_eq!(config.certificates.ttl, Duration::from_secs(24 * 3600));
     assert_eq!(config.drain_deadline, Duration::from_secs(5));
     assert_eq!(config.handover.probation, None);
+    assert_eq!(config.handover.ready_delay, Duration::from_secs(5));
     assert_eq!(config.handover.trim_delay, Duration::from_secs(20));
     assert_eq!(config.config_wait.workload, Duration::from_secs(5));
     assert_eq!(config.config_wait.new_pod, Duration::from_secs(15));

@@ -323,6 +323,11 @@ pub const VARIABLES: &[Variable] = &[
         "time a replaced process stays ready to resume if its successor fails; connections move after it, or on SIGTERM; default: 10s, or no limit if the successor is in another pod",
     ),
     variable(
+        "HANDOVER_READY_DELAY",
+        "5s",
+        "time a process serves before it becomes ready, after it has taken over from another pod; a rollout keeps that pod until then",
+    ),
+    variable(
         "HANDOVER_SETTLE_TIMEOUT",
         "15s",
         "time a replaced process keeps trying to move connections that are being opened or reset, or were refused",

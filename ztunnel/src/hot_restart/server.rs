@@ -23,8 +23,8 @@ use tracing::{error, info, warn};
 use super::NamedSockets;
 use super::wire::{self, HandoverError, HandoverRequest, malformed};
 
-/// How long a terminating process waits for a connected successor to start serving. The successor's readiness, which
-/// causes the termination in a rollout, comes just before that.
+/// How long a terminating process waits for a connected successor to start serving. A successor of 0.2.0 or earlier
+/// becomes ready just before that, which may cause the termination in a rollout.
 const TERMINATION_GRACE: Duration = Duration::from_secs(1);
 /// The probation of a successor in the same network namespace, unless one is configured.
 const DEFAULT_PROBATION: Duration = Duration::from_secs(10);

@@ -8,7 +8,7 @@ use capture::seqpacket::SeqPacket;
 use prost::Message as _;
 use proto::handover::{Hello, Request, Response, request, response};
 
-use crate::harness::{HANG_TIMEOUT, Node, SHORT_PROBATION, TAKEOVER_LOG, echoes};
+use crate::harness::{HANG_TIMEOUT, Node, SHORT_PROBATION, TAKEOVER_LOG, echoes, request_in};
 
 #[tokio::test(flavor = "multi_thread")]
 async fn the_predecessor_drains_and_exits_if_the_successor_takes_over_only_the_listeners() {
@@ -145,6 +145,28 @@ async fn the_predecessor_resumes_if_the_successor_dies() {
     another.wait_for_log(TAKEOVER_LOG).await;
     let mut later = node.connect().unwrap();
     echoes(&mut later, b"later").unwrap();
+}
+
+#[tokio::test(flavor = "multi_thread")]
+async fn a_successor_in_another_pod_serves_before_it_becomes_ready() {
+    for (delay, expected) in [
+        ("1h", "\nnot ready, pending: probation"),
+        ("1ms", "\nready"),
+    ] {
+        let (node, _agent) = Node::start_with_settings(&[]).await;
+        let pod = node.create_netns();
+        let successor = node.start_successor_in(&pod, "log2", &[("HANDOVER_READY_DELAY", delay)]);
+        let agent = node.accept_agent().await;
+        node.send_snapshot(&agent).await;
+        successor.wait_for_log(TAKEOVER_LOG).await;
+
+        echoes(&mut node.connect().unwrap(), b"new").unwrap();
+        node.eventually(expected, |_| {
+            let response = request_in(&pod, 15021, "GET /healthz/ready", "");
+            String::from_utf8_lossy(&response).contains(expected)
+        })
+        .await;
+    }
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -354,18 +354,7 @@ impl Node {
 
     /// Like [`Self::get`], with any method and additional headers, each of which must end in CRLF.
     pub(crate) fn request(&self, port: u16, method_and_path: &str, headers: &str) -> Vec<u8> {
-        let exchange = || -> std::io::Result<Vec<u8>> {
-            let mut socket = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
-            socket.set_read_timeout(Some(HANG_TIMEOUT))?;
-            write!(
-                socket,
-                "{method_and_path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{headers}\r\n"
-            )?;
-            let mut response = Vec::new();
-            socket.read_to_end(&mut response)?;
-            Ok(response)
-        };
-        self.netns.enter(exchange).unwrap().unwrap_or_default()
+        request_in(&self.netns, port, method_and_path, headers)
     }
 
     /// Connects as the client's application to the service.
@@ -502,6 +491,27 @@ impl Drop for Successor {
         let _ = self.process.kill();
         let _ = self.process.wait();
     }
+}
+
+/// Like [`Node::request`], to the process in `netns`.
+pub(crate) fn request_in(
+    netns: &Netns,
+    port: u16,
+    method_and_path: &str,
+    headers: &str,
+) -> Vec<u8> {
+    let exchange = || -> std::io::Result<Vec<u8>> {
+        let mut socket = TcpStream::connect((Ipv4Addr::LOCALHOST, port))?;
+        socket.set_read_timeout(Some(HANG_TIMEOUT))?;
+        write!(
+            socket,
+            "{method_and_path} HTTP/1.1\r\nHost: localhost\r\nConnection: close\r\n{headers}\r\n"
+        )?;
+        let mut response = Vec::new();
+        socket.read_to_end(&mut response)?;
+        Ok(response)
+    };
+    netns.enter(exchange).unwrap().unwrap_or_default()
 }
 
 fn descriptors(process: &Child) -> u64 {
