@@ -5,6 +5,7 @@
 //! |---|---|
 //! | `sh` | run with `bash -eu`; only files and background processes carry over to the next block |
 //! | `text` after `sh` | its real [`output`]; the `sh` block is repeated until it matches |
+//! | the same, with one of [`DENIAL_WORDS`] | once it has matched and all proxies are in sync, every further attempt must match |
 //! | `yaml` | parsed; complete manifests must also pass `ambient analyze` |
 //! | `shell` | not run |
 
@@ -13,7 +14,9 @@ use std::path::Path;
 use std::process::Command;
 
 use anyhow::{Context as _, Result, ensure};
-use e2e::handle::{HANG_TIMEOUT, Lab, SharedLab, StartOptions, eventually, ztunnels_with};
+use e2e::handle::{
+    HANG_TIMEOUT, Lab, SharedLab, StartOptions, eventually, every_attempt, ztunnels_with,
+};
 use e2e::host::environment::Environment;
 use e2e::lab::ipam::IpamOptions;
 use e2e::logs;
@@ -61,6 +64,11 @@ const RUN_ELSEWHERE: [(&str, &str); 3] = [
     ("guides/migrating-from-istio.md", "e2e/tests/istio/mod.rs"),
     ("guides/oauth2-proxy.md", "e2e/ingress/oauth2-proxy.sh"),
 ];
+
+/// How the pages show a denied call. curl prints the status `000` if there was no response.
+const DENIAL_WORDS: [&str; 6] = ["denied", "refused", "reset", "401", "403", "000"];
+const PROXIES_ARE_IN_SYNC: &str =
+    r#"ambient proxy-status -o json | jq -e 'length > 0 and all(.state == "Synced")'"#;
 
 /// Replaces the lab's pods with those of a reader's cluster, on the nodes that the pages show.
 const USE_SAMPLE_PODS: &str = r#"
@@ -270,14 +278,35 @@ fn run_page(lab: &Lab, page: &str, inspect: fn(&Lab) -> Result<()>) -> Result<()
 
 fn run_until_output(terminal: &Terminal<'_>, script: &Block, shown: &Block) -> Result<()> {
     let varies: Vec<&str> = shown.varies.split_terminator(',').collect();
-    eventually(&shown.text, BLOCK_TIMEOUT, || {
+    let attempt = || {
         let actual = terminal.run_with_timeout(&script.text, HANG_TIMEOUT)?;
         ensure!(
             output::matches(&shown.text, &actual, &varies)?,
             "got:\n{actual}"
         );
         Ok(())
-    })
+    };
+
+    let mut retries = 0;
+    eventually(&shown.text, BLOCK_TIMEOUT, || {
+        attempt().inspect_err(|_| retries += 1)
+    })?;
+    println!("ok: {} (retries: {retries})", script.location);
+
+    // The first match shows that the control plane has the policy, but it may be luck that the call met a proxy with it.
+    if shows_denial(&shown.text) {
+        eventually("all proxies are in sync", HANG_TIMEOUT, || {
+            terminal.run(PROXIES_ARE_IN_SYNC)
+        })?;
+        every_attempt(attempt).context("the denial does not hold")?;
+    }
+    Ok(())
+}
+
+fn shows_denial(output: &str) -> bool {
+    output
+        .split_whitespace()
+        .any(|word| DENIAL_WORDS.contains(&word))
 }
 
 #[test]
