@@ -13,11 +13,13 @@ kubectl() { e2e kubectl "$@"; }
 fail() { echo "FAILED: $*" >&2; exit 1; }
 
 eventually() { # command...
-  local deadline=$((SECONDS + 180))
+  local deadline=$((SECONDS + 180)) retries=0
   until "$@" >"$work/attempt.log" 2>&1; do
     [ "$SECONDS" -lt "$deadline" ] || { cat "$work/attempt.log"; fail "$*"; }
+    retries=$((retries + 1))
     sleep 1
   done
+  [ "$retries" = 0 ] || echo "waited for $* (retries: $retries)" >&2
 }
 
 stop() {

@@ -93,6 +93,7 @@ echo "== with a waypoint"
 as_admin ambient waypoint apply --namespace mixed --enroll-namespace --wait
 eventually names_machine
 eventually answers 403 from_pod friend echo.mixed
+is_denied 403 from_pod friend echo.mixed
 eventually answers 200 from_pod friend machine.mixed
 is_denied 403 from_pod open machine.mixed
 is_denied 403 from_machine 10.96.0.211

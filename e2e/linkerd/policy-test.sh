@@ -14,14 +14,15 @@ mkdir "$work/tests"
 
 # One process for each test, because a test waits without a limit for a status.
 run_test() { # program, test
-  local log=$work/tests/$1.$2.log result=FAILED
-  for _ in {1..10}; do
+  local log=$work/tests/$1.$2.log result=FAILED retries
+  for retries in {0..9}; do
     as_admin timeout 90 "$LINKERD_BIN/policy-test/$1" --exact "$2" >"$log" 2>&1 && grep -q ' 1 passed' "$log" && result=ok
     # The tests have two races. They replace a route without a retry, which fails if its status was written in between.
     # And they expect an EgressNetwork in the first response after its creation, which may precede the watch event.
     grep -qE 'the object has been modified|^  left: .*Default\("egress-fallback"\)' "$log" || break
   done
-  echo "$result $1::$2" | tee -a "$work/results"
+  echo "$result $1::$2" >>"$work/results"
+  echo "$result $1::$2 (retries: $retries)"
 }
 
 for program in "${programs[@]}"; do

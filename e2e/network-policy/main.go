@@ -232,7 +232,11 @@ func run(l *lab, include []string) error {
 		} else {
 			printer.PrintTestCaseResult(result)
 		}
-		fmt.Printf("case %d: passed=%t: %s\n", i+1, result.Passed(true), testCase.Description)
+		retries := 0
+		for _, step := range result.Steps {
+			retries += len(step.KubeProbes) - 1
+		}
+		fmt.Printf("case %d: passed=%t: %s (retries: %d)\n", i+1, result.Passed(true), testCase.Description, retries)
 	}
 
 	fmt.Printf("mesh=%s: %d of %d cases passed, with %d matching probes\n", l.mesh, passed, len(cases), probes)
