@@ -61,7 +61,7 @@ sections:
     TRAFFIC: &traffic reporter request_protocol response_flags connection_security_policy destination_service destination_service_name destination_service_namespace destination_workload destination_workload_namespace destination_principal destination_app destination_version destination_canonical_service destination_canonical_revision destination_cluster
   metrics:
     culvert_authorization_decisions_total: [counter, mode policy result rule, "Decisions of dry-run policies; `mode` is always `dry-run`."]
-    culvert_config_age_seconds: [gauge, "", "Only on a [machine](../guides/virtual-machines.md#without-the-control-plane). 0 while it is connected, or has no configuration."]
+    culvert_config_age_seconds: [gauge, "", "Only on a [machine](machines.md#without-the-control-plane). 0 while it is connected, or has no configuration."]
     culvert_config_restored: [gauge, "", "Only on a machine."]
     culvert_stored_config_failures_total: [counter, operation, "Only on a machine. `operation` is `read` or `write`."]
     culvert_connect_retries_total: [counter, destination_service reason, "`reason` is `handshake`, `peer_identity`, `refused`, `status`, `timeout`, `tunnel` or `unreachable`."]
