@@ -2,15 +2,15 @@
 # The application of docs/guides/default-deny.md. The sample server stands in for its database.
 apiVersion: v1
 kind: Namespace
-metadata: {name: store, labels: {istio.io/dataplane-mode: ambient}}
+metadata: {name: bookstore, labels: {istio.io/dataplane-mode: ambient}}
 ---
 apiVersion: v1
 kind: ServiceAccount
-metadata: {name: web, namespace: store}
+metadata: {name: web, namespace: bookstore}
 ---
 apiVersion: v1
 kind: Pod
-metadata: {name: web, namespace: store, labels: {app: web}}
+metadata: {name: web, namespace: bookstore, labels: {app: web}}
 spec:
   serviceAccountName: web
   containers:
@@ -20,11 +20,11 @@ spec:
 ---
 apiVersion: v1
 kind: ServiceAccount
-metadata: {name: database, namespace: store}
+metadata: {name: database, namespace: bookstore}
 ---
 apiVersion: v1
 kind: Pod
-metadata: {name: database, namespace: store, labels: {app: database}}
+metadata: {name: database, namespace: bookstore, labels: {app: database}}
 spec:
   serviceAccountName: database
   containers:
@@ -34,11 +34,11 @@ spec:
 ---
 apiVersion: v1
 kind: ServiceAccount
-metadata: {name: worker, namespace: store}
+metadata: {name: worker, namespace: bookstore}
 ---
 apiVersion: v1
 kind: Pod
-metadata: {name: worker, namespace: store, labels: {app: worker}}
+metadata: {name: worker, namespace: bookstore, labels: {app: worker}}
 spec:
   serviceAccountName: worker
   terminationGracePeriodSeconds: 1
@@ -46,11 +46,11 @@ spec:
 ---
 apiVersion: v1
 kind: ServiceAccount
-metadata: {name: intruder, namespace: store}
+metadata: {name: intruder, namespace: bookstore}
 ---
 apiVersion: v1
 kind: Pod
-metadata: {name: intruder, namespace: store, labels: {app: intruder}}
+metadata: {name: intruder, namespace: bookstore, labels: {app: intruder}}
 spec:
   serviceAccountName: intruder
   terminationGracePeriodSeconds: 1
@@ -60,7 +60,7 @@ apiVersion: v1
 kind: Service
 metadata:
   name: web
-  namespace: store
+  namespace: bookstore
   labels: {istio.io/use-waypoint: waypoint, istio.io/ingress-use-waypoint: "true"}
 spec:
   selector: {app: web}
@@ -68,28 +68,28 @@ spec:
 ---
 apiVersion: v1
 kind: Service
-metadata: {name: database, namespace: store}
+metadata: {name: database, namespace: bookstore}
 spec:
   selector: {app: database}
   ports: [{name: tcp, port: 5432, targetPort: 8080}]
 ---
 apiVersion: gateway.networking.k8s.io/v1
 kind: Gateway
-metadata: {name: waypoint, namespace: store}
+metadata: {name: waypoint, namespace: bookstore}
 spec:
   gatewayClassName: istio-waypoint
   listeners: [{name: mesh, port: 15008, protocol: HBONE}]
 ---
 apiVersion: gateway.networking.k8s.io/v1
 kind: Gateway
-metadata: {name: edge, namespace: store}
+metadata: {name: edge, namespace: bookstore}
 spec:
   gatewayClassName: istio
   listeners: [{name: http, port: 80, protocol: HTTP}]
 ---
 apiVersion: gateway.networking.k8s.io/v1
 kind: HTTPRoute
-metadata: {name: web, namespace: store}
+metadata: {name: web, namespace: bookstore}
 spec:
   parentRefs: [{name: edge}]
   rules: [{backendRefs: [{name: web, port: 80}]}]
