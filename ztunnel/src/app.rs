@@ -232,6 +232,7 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
                 pods_ready,
                 StopSignals {
                     drain: draining.clone(),
+                    has_successor: hot_restart.has_successor(),
                     replaced: hot_restart.replaced(),
                 },
                 &metrics,

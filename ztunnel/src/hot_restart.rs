@@ -14,7 +14,8 @@
 //! ```
 //! Sockets are passed as file descriptors, so connections in a listen backlog go to the process that accepts next. The
 //! predecessor stays connected to the node agent, for pod deletions, and to the control plane, to enforce policies on
-//! its remaining connections. It drops the state that it no longer needs.
+//! its remaining connections. It drops the state that it no longer needs. If the agent restarts, only the
+//! successor reconnects.
 
 mod predecessor;
 mod reports;

@@ -21,6 +21,7 @@ use ops::shutdown::{DrainSignal, Shutdown};
 use parking_lot::Mutex;
 use proto::handover::Hello;
 use proxy_core::config::AdminPorts;
+use tokio::sync::watch;
 use tokio::task::JoinHandle;
 use tokio::time::{sleep, timeout};
 use tracing::{info, warn};
@@ -69,6 +70,7 @@ pub(crate) struct HotRestart {
     routes: AdminRoutes,
     admin_servers: SharedAdminServers,
     end: DrainSignal,
+    has_successor: watch::Sender<bool>,
     replaced: Shutdown,
     engine: hbone::Engine,
     /// How long a terminating process may take in all.
@@ -120,6 +122,7 @@ impl HotRestart {
             routes,
             admin_servers: SharedAdminServers::default(),
             end: end.clone(),
+            has_successor: watch::Sender::new(false),
             replaced,
             engine: config.hbone.engine,
             drain_deadline: config.drain_deadline,
@@ -137,6 +140,11 @@ impl HotRestart {
 
     pub(crate) fn admin_servers(&self) -> SharedAdminServers {
         Arc::clone(&self.admin_servers)
+    }
+
+    /// Whether another process is taking over from this one, or has done so.
+    pub(crate) fn has_successor(&self) -> watch::Receiver<bool> {
+        self.has_successor.subscribe()
     }
 
     /// Fires when a successor has replaced this process.
@@ -182,7 +190,11 @@ impl HotRestart {
             transfer_channel: Mutex::default(),
         };
         let successor = match self.bind_handover_server() {
-            Some(server) => server.until_replaced(&source, terminating).await,
+            Some(server) => {
+                server
+                    .until_replaced(&source, &self.has_successor, terminating)
+                    .await
+            }
             None => terminating.requested().map(|()| None).await,
         };
         let Some(successor) = successor else {

@@ -17,6 +17,7 @@ use futures_util::future::OptionFuture;
 use mesh::PodUid;
 use ops::shutdown::DrainSignal;
 use proto::handover::{Hello, response};
+use tokio::sync::watch;
 use tokio::time::{sleep, timeout};
 use tracing::{error, info, warn};
 
@@ -83,12 +84,16 @@ impl HandoverServer {
 
     /// Serves successors until one has taken over and passed its probation. Once this process is `terminating`, it could
     /// not resume anyway, so the probation ends; without a successor, the result is `None`.
+    ///
+    /// `has_successor` is true from a successor's first contact until it fails.
     pub(crate) async fn until_replaced(
         mut self,
         source: &dyn HandoverSource,
+        has_successor: &watch::Sender<bool>,
         terminating: &DrainSignal,
     ) -> Option<Successor> {
         loop {
+            has_successor.send_replace(false);
             let accepted = tokio::select! {
                 biased;
                 () = terminating.requested() => return None,
@@ -103,6 +108,7 @@ impl HandoverServer {
                     continue;
                 }
             };
+            has_successor.send_replace(true);
             let result = tokio::select! {
                 biased;
                 result = self.serve_successor(&channel, source, terminating) => result,

@@ -19,6 +19,7 @@ use mesh::PodUid;
 use ops::health::ReadyHandle;
 use ops::metrics::Metrics;
 use ops::shutdown::DrainSignal;
+use tokio::sync::watch;
 use tokio::time::{Instant, sleep, sleep_until};
 use tracing::{debug, info, warn};
 
@@ -44,6 +45,7 @@ pub(crate) struct ZdsClient {
     predecessor: Option<Arc<Predecessor>>,
     ready: ReadyHandle,
     drain: DrainSignal,
+    has_successor: watch::Receiver<bool>,
     /// Fires after a hot restart: deletions are still processed, but new pods are rejected.
     replaced: DrainSignal,
     active: metrics::Gauge,
@@ -57,6 +59,8 @@ pub(crate) struct ZdsClient {
 pub(crate) struct StopSignals {
     /// This process is shutting down.
     pub drain: DrainSignal,
+    /// A successor is taking over, or has done so. It may still fail.
+    pub has_successor: watch::Receiver<bool>,
     /// A successor has replaced this process.
     pub replaced: DrainSignal,
 }
@@ -109,7 +113,11 @@ impl ZdsClient {
         signals: StopSignals,
         metrics: &Metrics,
     ) -> Self {
-        let StopSignals { drain, replaced } = signals;
+        let StopSignals {
+            drain,
+            has_successor,
+            replaced,
+        } = signals;
         Self {
             socket,
             pods: Pods::with_own_netns(own_netns),
@@ -117,6 +125,7 @@ impl ZdsClient {
             predecessor,
             ready,
             drain,
+            has_successor,
             replaced,
             active: metrics.gauge("workload_manager_active_proxy_count", &[]),
             pending: metrics.gauge("workload_manager_pending_proxy_count", &[]),
@@ -128,7 +137,7 @@ impl ZdsClient {
     /// Serves the agent's connection, reconnecting with backoff, until this process drains.
     pub(crate) async fn run(mut self) {
         let mut delay = MIN_RECONNECT_DELAY;
-        loop {
+        while self.wait_until_no_successor().await {
             let connected_at = Instant::now();
             let reason = match SeqPacket::connect(&self.socket) {
                 Ok(channel) => {
@@ -142,11 +151,6 @@ impl ZdsClient {
                 self.ready.not_ready();
                 return;
             }
-            if self.replaced.is_draining() {
-                // The agent treats the latest connection as the active ztunnel, so do not reconnect.
-                info!(reason = %reason, "disconnected from the node agent; not reconnecting after handover");
-                return;
-            }
             // Only a long-lived connection resets the backoff, so that immediate failures do not cause a tight loop.
             if connected_at.elapsed() > MAX_RECONNECT_DELAY {
                 delay = MIN_RECONNECT_DELAY;
@@ -157,6 +161,19 @@ impl ZdsClient {
                 () = sleep(delay) => {}
             }
             delay = (delay * 2).min(MAX_RECONNECT_DELAY);
+        }
+    }
+
+    /// The agent gives new pods to the ztunnel that connected last, which must be the successor. In an upgrade the agent
+    /// restarts too, so this process does not reconnect unless its successor fails. Returns false if this process ends first.
+    async fn wait_until_no_successor(&mut self) -> bool {
+        if !*self.has_successor.borrow() {
+            return true;
+        }
+        info!("not reconnecting to the node agent while there is a successor");
+        tokio::select! {
+            () = self.drain.requested() => false,
+            failed = self.has_successor.wait_for(|has_successor| !has_successor) => failed.is_ok(),
         }
     }
 

@@ -194,6 +194,27 @@ async fn a_predecessor_in_another_pod_stays_ready_and_resumes_when_the_successor
     .await;
 }
 
+/// The agent would take it for the newer process, and give it new pods, for which it no longer accepts connections.
+#[tokio::test(flavor = "multi_thread")]
+async fn a_predecessor_reconnects_to_a_restarted_agent_only_when_its_successor_has_failed() {
+    let (node, old_agent) = Node::start_with_settings(&[("HANDOVER_PROBATION", "")]).await;
+    let mut successor = node.start_successor_in(&node.create_netns(), "log2", &[]);
+    let agent = node.accept_agent().await;
+    node.send_snapshot(&agent).await;
+    successor.wait_for_log(TAKEOVER_LOG).await;
+
+    drop(old_agent);
+    node.wait_for_log(&["while there is a successor"]).await;
+    let log = node.log();
+    let (_, since) = log.split_once("not connected to the node agent").unwrap();
+    assert!(!since.contains("connected to the node agent"), "{log}");
+
+    successor.kill();
+    let agent = node.accept_agent().await;
+    node.send_snapshot(&agent).await;
+    echoes(&mut node.connect().unwrap(), b"served again").unwrap();
+}
+
 #[tokio::test(flavor = "multi_thread")]
 async fn a_successor_that_fails_before_the_takeover_changes_nothing() {
     let (mut node, _agent) = Node::start(vec![]).await;
