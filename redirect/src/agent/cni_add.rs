@@ -13,6 +13,9 @@ use crate::agent::checkpoint::Sandbox;
 use crate::agent::state::DesiredState;
 use crate::cni::api::{AddReply, AddRequest, add_timeout};
 
+const NOT_ANNOTATED: &str =
+    "the pod cannot be annotated as part of the mesh; the node agent's log has the cause";
+
 /// A CNI ADD call that has no response yet.
 #[derive(Debug)]
 pub(super) struct PendingAdd {
@@ -191,6 +194,10 @@ impl Agent {
                 AddStage::Registered { uid, netns } => match self.add_result(uid, *netns) {
                     None if now >= pending.deadline() && !self.parts.ztunnels.is_connected() => {
                         Some(Err("ztunnel has not acknowledged the pod in time".into()))
+                    }
+                    // Peers choose a tunnel by the annotations, so a pod that became ready without them would get plaintext.
+                    Some(Ok(reply)) if reply.enrolled && !self.parts.state.is_annotated(uid) => {
+                        Some(Err(NOT_ANNOTATED.into()))
                     }
                     result => result,
                 },

@@ -161,6 +161,26 @@ fn without_ztunnel_add_fails_and_the_pod_is_pending_until_a_ztunnel_connects() {
 }
 
 #[test]
+fn add_fails_until_the_pod_is_annotated() {
+    let lab = Lab::new();
+    let _ztunnel = FakeZtunnel::start(lab.dir.path(), "");
+    // A file in place of the pod's status directory fails every write.
+    let obstacle = lab.manifests().join(".status/Pod/shop/web");
+    std::fs::create_dir_all(obstacle.parent().unwrap()).unwrap();
+    std::fs::write(&obstacle, "").unwrap();
+    lab.apply_pod("u1");
+
+    let error = lab.plugin("ADD", "u1").unwrap_err();
+    assert!(error.contains("cannot be annotated"), "{error}");
+
+    std::fs::remove_file(&obstacle).unwrap();
+    lab.wait_until("annotated", || {
+        lab.annotation().as_deref() == Some("enabled")
+    });
+    lab.plugin("ADD", "u1").unwrap();
+}
+
+#[test]
 fn add_fails_with_the_reason_when_ztunnel_rejects_the_pod() {
     let lab = Lab::new();
     let _ztunnel = FakeZtunnel::start(lab.dir.path(), "port 15001 is taken");

@@ -31,11 +31,18 @@ impl AgentState {
         }
 
         let ready = self.pods.values().filter(|pod| is_ready(&pod.uid));
-        let annotations = ready.filter_map(|pod| {
-            self.annotation_step(pod)
-                .or_else(|| self.udp_annotation_step(pod))
-        });
-        annotations.collect()
+        ready.filter_map(|pod| self.next_annotation(pod)).collect()
+    }
+
+    /// Whether the pod's annotations have been written, and say what is captured.
+    pub(crate) fn is_annotated(&self, uid: &str) -> bool {
+        let pod = self.pods.get(uid);
+        pod.is_some_and(|pod| self.next_annotation(pod).is_none())
+    }
+
+    fn next_annotation(&self, pod: &Pod) -> Option<Step> {
+        self.annotation_step(pod)
+            .or_else(|| self.udp_annotation_step(pod))
     }
 
     /// When to call [`Self::next_steps`] again if no event arrives, given that it was last called at `polled_at`.
