@@ -604,7 +604,7 @@ async fn the_uninstall_command_cleans_a_node_only_after_its_agent_has_stopped() 
 }
 
 #[tokio::test]
-async fn during_an_api_server_outage_pods_stay_captured_and_unknown_ones_do_not_start() -> Result<()>
+async fn during_an_api_server_outage_pods_stay_captured_and_only_annotated_ones_start() -> Result<()>
 {
     let (web, gone) = (pod("web", "10.1.0.1"), pod("gone", "10.1.0.2"));
     let mut node = Node::start(&[web.clone(), gone.clone()]).await?;
@@ -635,13 +635,25 @@ async fn during_an_api_server_outage_pods_stay_captured_and_unknown_ones_do_not_
         .await
         .expect_err("the pod is unknown");
     assert!(error.to_string().contains("late"), "{error}");
-    // A cached pod starts. It is annotated once the API server is back.
-    node.plugin("ADD", &second).await?;
+
+    // A pod that is annotated already starts in a new sandbox.
+    let replaced = Sandbox::new("web", sandbox.uid.clone(), sandbox.ip)?;
+    node.plugin("ADD", &replaced).await?;
+    node.expect_zds(&replaced.add_message()).await?;
+    assert!(replaced.has_rules()?);
+
+    // Without the annotation, peers would call a new pod in plaintext. It starts once the API server is back.
+    let error = node
+        .plugin("ADD", &second)
+        .await
+        .expect_err("the pod is not annotated");
+    assert!(error.to_string().contains("cannot be annotated"), "{error}");
     node.expect_zds(&second.add_message()).await?;
     assert!(second.has_rules()?);
 
     node.cluster.restart().await?;
     node.wait_annotated(&gone, Some("enabled")).await?;
+    node.plugin("ADD", &second).await?;
     node.cluster.delete(&gone).await?;
     node.expect_zds(&format!("del {}", second.uid)).await?;
     let late = pod("late", "10.1.0.3");
