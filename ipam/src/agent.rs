@@ -55,7 +55,7 @@ use self::state::{Problem, Problems, State};
 use crate::api::Api;
 use crate::cni::install;
 use crate::daemon::{Common, Context, Daemon};
-use crate::datapath::{self, Datapath};
+use crate::datapath::{self, BlockGate, Datapath};
 use crate::{bgp, cloud, l2};
 
 /// Lets a burst of allocations share one comparison of the datapath's inputs.
@@ -177,14 +177,15 @@ async fn serve(mut config: Config, context: Context) -> anyhow::Result<()> {
         .is_cloud()
         .then(|| CloudRouting::start(Arc::clone(&state)));
     let policies = network_policies::start(api.as_ref(), &state, &context.metrics).await;
+    let blocks = start_datapath(api.as_ref(), Arc::clone(&state), pools.clone()).await;
     let service = Arc::new(Service::new(
         Arc::clone(&state),
-        pools.clone(),
+        pools,
         routing,
+        blocks,
         policies,
     ));
     task::spawn("address expiry", Arc::clone(&service).maintain());
-    start_datapath(api.as_ref(), Arc::clone(&state), pools).await;
     pod_upkeep::start(api, Arc::clone(&state), Arc::clone(&service)).await;
 
     let socket = &state.settings.socket;
@@ -273,7 +274,11 @@ fn serve_admin(
 }
 
 /// Starts the datapath and keeps its inputs current. Returns after its first attempt to configure the node.
-async fn start_datapath(api: Option<&Api>, state: Arc<State>, pools: Option<PoolLookup>) {
+async fn start_datapath(
+    api: Option<&Api>,
+    state: Arc<State>,
+    pools: Option<PoolLookup>,
+) -> BlockGate {
     let mut changes = state.subscribe();
     let (sender, local) = watch::channel(datapath_inputs(&state, pools.as_ref()));
     let settings = &state.settings;
@@ -286,8 +291,10 @@ async fn start_datapath(api: Option<&Api>, state: Arc<State>, pools: Option<Pool
         local,
         state.problems.datapath.clone(),
         settings.state_dir.join("nodes.json"),
-    );
-    task::spawn("datapath", datapath.await.run());
+    )
+    .await;
+    let gate = datapath.gate();
+    task::spawn("datapath", datapath.run());
 
     task::spawn("datapath inputs", async move {
         while changes.changed().await.is_ok() {
@@ -298,6 +305,7 @@ async fn start_datapath(api: Option<&Api>, state: Arc<State>, pools: Option<Pool
             tokio::time::sleep(DATAPATH_UPDATE_SPACING).await;
         }
     });
+    gate
 }
 
 fn datapath_inputs(state: &State, pools: Option<&PoolLookup>) -> datapath::Local {

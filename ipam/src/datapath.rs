@@ -6,6 +6,7 @@
 //! each pod's [`veth`] pair.
 
 pub(crate) mod bandwidth;
+mod gate;
 mod health;
 pub(crate) mod host_ports;
 mod masquerade;
@@ -37,6 +38,7 @@ use nftables::forward::{self, Direction, Exception};
 use rtnetlink::Handle;
 use tokio::sync::watch;
 
+pub(crate) use self::gate::BlockGate;
 pub(crate) use self::health::PORT as PROBE_PORT;
 use self::options::RoutingMode;
 pub(crate) use self::options::{Defaults, Options, variables};
@@ -85,6 +87,8 @@ pub(crate) struct Datapath {
     options: Options,
     node_name: String,
     local: watch::Receiver<Local>,
+    /// The value of `local` in the last pass.
+    applied: watch::Sender<Local>,
     /// Absent without an API server.
     nodes: Option<Store<CiliumNode>>,
     /// `None` until the CiliumNodes have been listed, unless an earlier agent has stored them.
@@ -127,6 +131,7 @@ impl Datapath {
             options,
             node_name,
             local,
+            applied: watch::Sender::default(),
             nodes,
             peers: stored.and_then(|json| serde_json::from_slice(&json).ok()),
             peers_file,
@@ -141,6 +146,10 @@ impl Datapath {
             ops::task::spawn("probes", prober.run());
         }
         datapath
+    }
+
+    pub(crate) fn gate(&self) -> BlockGate {
+        BlockGate(self.applied.subscribe())
     }
 
     /// Never returns.
@@ -189,6 +198,7 @@ impl Datapath {
             "routes",
             errors.unwrap_or_else(|error| vec![error.to_string()]),
         );
+        self.applied.send_replace(local);
     }
 
     /// Returns the errors of single routes.

@@ -251,14 +251,6 @@ fn masquerading_spares_annotated_pools_and_optionally_all_but_the_default_pool()
     let flags = ["--ipam=multi-pool", QUICK_UPDATES, MASQUERADE[0]];
     let mut agent = cluster.agent(0, &flags)?;
     agent.wait_ready()?;
-    let mut pods = Vec::new();
-    for pool in pools {
-        let metadata = json!({"annotations": {"ipam.cilium.io/ip-pool": pool}});
-        cluster.api.pod("default", pool, &node.name, &metadata)?;
-        pods.push(wait("the pool has a block on the node", || {
-            node.add("default", pool)
-        })?);
-    }
 
     // The client has no route to pods, so only a datagram shows a source that was not masqueraded.
     let receiver = cluster
@@ -270,29 +262,40 @@ fn masquerading_spares_annotated_pools_and_optionally_all_but_the_default_pool()
             |name| std::fs::write(format!("/proc/sys/net/ipv4/conf/{name}/rp_filter"), "0");
         Ok(["all", "eth0"].into_iter().try_for_each(disable)?)
     })?;
-    let wait_masqueraded = |expected: [bool; 3]| {
-        wait(&format!("masqueraded pools are {expected:?}"), || {
-            for (pod, is_masqueraded) in pods.iter().zip(expected) {
-                let sender = pod
-                    .host
-                    .run(|| Ok(std::net::UdpSocket::bind("0.0.0.0:0")?))?;
-                sender.send_to(b"x", receiver.local_addr()?)?;
-                let source = receiver.recv_from(&mut [0])?.1.ip();
-                ensure!(
-                    source == if is_masqueraded { node.v4 } else { pod.host.v4 },
-                    "{pod:?} was seen as {source}"
-                );
-            }
-            Ok(())
-        })
+    let check_source = |pod: &Host, is_masqueraded: bool| {
+        let sender = pod.run(|| Ok(std::net::UdpSocket::bind("0.0.0.0:0")?))?;
+        sender.send_to(b"x", receiver.local_addr()?)?;
+        let source = receiver.recv_from(&mut [0])?.1.ip();
+        let expected = if is_masqueraded { node.v4 } else { pod.v4 };
+        ensure!(source == expected, "{} was seen as {source}", pod.v4);
+        Ok(())
     };
-    wait_masqueraded([true, true, false])?;
+
+    // The rules for a new block apply from its first pod's first packet.
+    let mut pods = Vec::new();
+    for pool in pools {
+        let metadata = json!({"annotations": {"ipam.cilium.io/ip-pool": pool}});
+        cluster.api.pod("default", pool, &node.name, &metadata)?;
+        let pod = wait("the pool has a block on the node", || {
+            node.add("default", pool)
+        })?;
+        check_source(&pod.host, pool != "routed")?;
+        pods.push(pod);
+    }
     for (source, target) in [(&pods[0], &pods[2]), (&pods[1], &pods[0])] {
         assert_eq!(
             source_seen(&source.host, &target.host, target.host.v4.into())?,
             source.host.v4
         );
     }
+
+    let wait_masqueraded = |expected: [bool; 3]| {
+        wait(&format!("masqueraded pools are {expected:?}"), || {
+            pods.iter()
+                .zip(expected)
+                .try_for_each(|(pod, is_masqueraded)| check_source(&pod.host, is_masqueraded))
+        })
+    };
     let removed = json!({"metadata": {"annotations": {"ipam.cilium.io/skip-masquerade": null}}});
     cluster
         .api

@@ -28,7 +28,7 @@ use super::network_policies::PolicyGate;
 use super::pool_lookup::PoolLookup;
 use super::state::State;
 use super::{capacity, metrics};
-use crate::datapath;
+use crate::datapath::{self, BlockGate};
 use crate::rest::{self, AddressDetails, AttachedAddress, AttachmentKey};
 
 const MAX_OWNER_BYTES: usize = 512;
@@ -51,6 +51,7 @@ pub(super) struct Service {
     state: Arc<State>,
     pools: Option<PoolLookup>,
     routing: Option<Arc<CloudRouting>>,
+    blocks: BlockGate,
     policies: Option<PolicyGate>,
     /// Orders the operations that have several steps.
     order: Mutex<()>,
@@ -61,12 +62,14 @@ impl Service {
         state: Arc<State>,
         pools: Option<PoolLookup>,
         routing: Option<Arc<CloudRouting>>,
+        blocks: BlockGate,
         policies: Option<PolicyGate>,
     ) -> Self {
         Self {
             state,
             pools,
             routing,
+            blocks,
             policies,
             order: Mutex::new(()),
         }
@@ -139,6 +142,12 @@ impl Service {
                 .attach(&allocations)
                 .await
                 .map_err(|error| refuse(&allocations[0].owner, error))?;
+        }
+        for allocation in &allocations {
+            self.blocks
+                .wait_for(allocation.ip)
+                .await
+                .map_err(|error| refuse(&allocation.owner, error))?;
         }
         if let Some(policies) = &self.policies {
             policies
