@@ -32,3 +32,36 @@ impl BlockGate {
         }
     }
 }
+
+#[cfg(test)]
+mod tests {
+    use super::*;
+    use crate::datapath::Block;
+
+    fn with_block(cidr: &str) -> Local {
+        Local {
+            blocks: vec![Block {
+                cidr: cidr.parse().unwrap(),
+                ..Block::default()
+            }],
+            ..Local::default()
+        }
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn an_address_is_refused_until_a_pass_has_covered_its_block() {
+        let (applied, receiver) = watch::channel(with_block("10.0.1.0/24"));
+        let gate = BlockGate(receiver);
+        let address = "10.0.2.7".parse().unwrap();
+
+        assert_eq!(
+            gate.wait_for(address).await.unwrap_err().to_string(),
+            "the node's routes and rules for the address 10.0.2.7 are not applied after 10s"
+        );
+
+        let (waited, _) = tokio::join!(gate.wait_for(address), async {
+            applied.send_replace(with_block("10.0.2.0/24"))
+        });
+        waited.unwrap();
+    }
+}
