@@ -129,8 +129,7 @@ fn tiers_on_opaque_ports_move_at_200_requests_per_second() -> Result<()> {
     })
 }
 
-/// A debug build of the proxy needs 2 ms of CPU for each of the five times that it handles a request, so two cores cannot
-/// reach the rate of the other test.
+/// The rate is lower than in the other test, because here the sidecars parse each request five times.
 #[test]
 fn tiers_on_http_ports_move_at_50_requests_per_second() -> Result<()> {
     in_lab(|lab| {
