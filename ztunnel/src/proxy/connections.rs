@@ -23,7 +23,7 @@ use super::suspended::RelayCollector;
 use crate::failure::Failure;
 use crate::intern::Interner;
 
-/// Slab capacity that an empty shard may retain.
+/// Slab capacity that a shard may retain however few connections it has.
 const MAX_IDLE_CAPACITY: usize = 64;
 
 /// The values of [`ConnectionView::protocol`].
@@ -514,8 +514,12 @@ impl Drop for TrackedConnection {
         }
         let entries = &mut state.entries;
         entries.remove(self.key as usize);
-        if entries.is_empty() && entries.capacity() > MAX_IDLE_CAPACITY {
-            *entries = Slab::new();
+
+        // Free the capacity left by a burst. That can visit every slot, so it runs only when the count has halved.
+        let (open, capacity) = (entries.len(), entries.capacity());
+        let is_sparse = capacity > MAX_IDLE_CAPACITY && open <= capacity / 4;
+        if is_sparse && (open == 0 || open.is_power_of_two()) {
+            entries.shrink_to_fit();
             state.flows.shrink_to_fit();
         }
     }
@@ -613,6 +617,17 @@ mod tests {
                 Poll::Ready(Failure::PodGone)
             ));
         }
+    }
+
+    #[test]
+    fn capacity_of_a_burst_is_freed_while_an_earlier_connection_stays_open() {
+        let connections = ConnectionTracker::new(1);
+        let mut open: Vec<_> = (1..=100)
+            .map(|port| track(&connections, port, None))
+            .collect();
+        open.truncate(1);
+        assert_eq!(connections.shards[0].state.lock().entries.capacity(), 1);
+        assert_eq!(connections.view().outbound[0].src.port(), 1);
     }
 
     #[test]

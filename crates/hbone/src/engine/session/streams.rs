@@ -183,13 +183,26 @@ impl<U> StreamTable<U> {
         let entry = self.entries[slot.0 as usize].take()?;
         self.by_id.remove(&entry.id);
         self.free.push(slot.0);
-        if self.free.len() == self.entries.len() {
-            // Free the capacity left by a burst once the tunnel is idle.
-            self.entries = Vec::new();
-            self.free = Vec::new();
-            self.by_id.shrink_to_fit();
+        if self.allocated() <= self.entries.len() / 4 {
+            self.shrink();
         }
         Some(entry)
+    }
+
+    /// Frees the capacity left by a burst. Slots cannot move, so only those after the last used one can go. They go
+    /// once they are half of the table, so that it is not copied for every stream that ends.
+    fn shrink(&mut self) {
+        let last_used = self.entries.iter().rposition(Option::is_some);
+        let needed = last_used.map_or(0, |index| index + 1);
+        if needed > self.entries.len() / 2 {
+            return;
+        }
+
+        self.entries.truncate(needed);
+        self.entries.shrink_to_fit();
+        self.free.retain(|index| (*index as usize) < needed);
+        self.free.shrink_to_fit();
+        self.by_id.shrink_to_fit();
     }
 
     pub(super) fn iter_mut(&mut self) -> impl Iterator<Item = (Slot, &mut StreamEntry<U>)> {
@@ -197,5 +210,35 @@ impl<U> StreamTable<U> {
             .iter_mut()
             .enumerate()
             .filter_map(|(index, entry)| Some((Slot(index as u32), entry.as_mut()?)))
+    }
+}
+
+#[cfg(test)]
+mod tests {
+    use std::time::Instant;
+
+    use super::*;
+
+    fn open(table: &mut StreamTable<()>, id: u32) -> Slot {
+        let window = RecvWindow::new(0, Instant::now());
+        table.insert(StreamEntry::new(id, 0, window, ()))
+    }
+
+    #[test]
+    fn capacity_of_a_burst_is_freed_while_earlier_streams_stay_open() {
+        let mut table = StreamTable::new();
+        let slots: Vec<Slot> = (0..100).map(|id| open(&mut table, id)).collect();
+        for id in (1..100).filter(|id| *id != 3) {
+            table.remove(slots[id]).expect("is open");
+        }
+        assert_eq!((table.allocated(), table.entries.capacity()), (2, 4));
+
+        let new_slots = [100, 101, 102].map(|id| open(&mut table, id).0);
+        assert_eq!(new_slots, [2, 1, 4], "free slots are used first");
+        for id in [0, 3, 100, 101, 102] {
+            let slot = table.slot(id).expect("is open");
+            assert_eq!(table.remove(slot).map(|entry| entry.id), Some(id));
+        }
+        assert_eq!(table.entries.capacity(), 0);
     }
 }
