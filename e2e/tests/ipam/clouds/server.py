@@ -9,7 +9,7 @@ from http.server import BaseHTTPRequestHandler, HTTPServer
 from typing import Any
 from urllib.parse import parse_qsl, urlsplit
 
-Json = dict[str, Any]
+type Json = dict[str, Any]
 
 operations: set[str] = set()
 
