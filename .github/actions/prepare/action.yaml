@@ -1,6 +1,6 @@
 # SPDX-License-Identifier: Apache-2.0
 name: prepare
-description: Installs the workspace's Rust version, and on Linux makes room for the builds and allows the lab's user namespaces
+description: Installs the workspace's Rust version, and on Linux selects a compiler for C23, makes room for the builds and allows the lab's user namespaces
 inputs:
   cache:
     description: The name of a cache for compiled libraries. Jobs with the same Cargo profile share one. Without it, the build is cold
@@ -13,6 +13,7 @@ runs:
     shell: bash
     run: |
       sudo rm -rf /usr/local/lib/android /usr/share/dotnet /usr/local/.ghcup
+      sudo update-alternatives --install /usr/bin/cc cc /usr/bin/gcc-14 100
       sudo sysctl kernel.apparmor_restrict_unprivileged_userns=0
   - if: inputs.cache
     uses: Swatinem/rust-cache@v2

@@ -14,12 +14,12 @@
 
 static volatile const int64_t *offset;
 
-__attribute__((constructor)) static void begin(void) {
+[[gnu::constructor]] static void begin(void) {
     const char *path = getenv("CLOCK_OFFSET");
     int file = path ? open(path, O_RDWR | O_CREAT | O_CLOEXEC, 0600) : -1;
     if (file < 0 || ftruncate(file, sizeof *offset) != 0)
         abort();
-    void *page = mmap(NULL, sizeof *offset, PROT_READ, MAP_SHARED, file, 0);
+    void *page = mmap(nullptr, sizeof *offset, PROT_READ, MAP_SHARED, file, 0);
     if (page == MAP_FAILED)
         abort();
     close(file);
@@ -33,8 +33,7 @@ int clock_gettime(clockid_t clock, struct timespec *at) {
     return result;
 }
 
-int gettimeofday(struct timeval *restrict at, void *restrict zone) {
-    (void)zone;
+int gettimeofday(struct timeval *restrict at, [[maybe_unused]] void *restrict zone) {
     struct timespec now;
     int result = clock_gettime(CLOCK_REALTIME, &now);
     if (result == 0) {

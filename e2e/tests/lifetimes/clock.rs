@@ -16,7 +16,7 @@ pub(crate) fn build() -> Result<PathBuf> {
     let temporary = dir.join(format!("libclock.so.{:016x}", rand::random::<u64>()));
     let source = Path::new(env!("CARGO_MANIFEST_DIR")).join("tests/lifetimes/clock.c");
     let output = Command::new("cc")
-        .args(["-shared", "-fPIC", "-O2", "-o"])
+        .args(["-std=c23", "-shared", "-fPIC", "-O2", "-o"])
         .args([&temporary, &source])
         .output()
         .context("cannot run cc, the C compiler")?;
