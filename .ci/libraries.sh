@@ -23,7 +23,7 @@ restore_libraries() { # profile directory, which does not exist yet
 
 # A failure, such as a full disk, only loses the archive.
 save_libraries() { # profile directory
-  local archive members partial
+  local archive partial
   archive=$(library_archive)
   [ ! -f "$archive" ] || return 0
 
@@ -32,10 +32,9 @@ save_libraries() { # profile directory
   mkdir -p "$library_cache"
   partial=$(mktemp "$library_cache/partial.XXXXXX")
 
-  # Each file has the hash of its fingerprint directory in its name. The POSIX format keeps the exact times that Cargo compares.
-  members=$(cargo tree --locked --workspace --depth 0 --prefix none | awk 'NF { print $1 }' | paste -sd '|')
-  if find "$1/.fingerprint" -mindepth 1 -maxdepth 1 -printf '%f\n' | sed -nE "s/^($members)(-[0-9a-f]{16})$/*\2*/p" |
-    tar --create --format=posix --file "$partial" --directory "$1" --exclude-from - .fingerprint build deps; then
+  # Each package has a directory in `build`. The POSIX format keeps the exact times that Cargo compares.
+  if cargo tree --locked --workspace --depth 0 --prefix none | awk 'NF { print "build/" $1 }' |
+    tar --create --format=posix --file "$partial" --directory "$1" --anchored --exclude-from - build; then
     mv "$partial" "$archive"
   else
     rm -f "$partial"

@@ -231,7 +231,7 @@ pub(crate) fn attach_pod(
         );
         set_link(
             &netlink,
-            LinkUnspec::new_with_index(host).controller(bridge).up(),
+            LinkUnspec::new_with_ifindex(host).controller(bridge).up(),
         )
         .await?;
         // A Service can route a pod back to itself.
@@ -244,7 +244,7 @@ pub(crate) fn attach_pod(
             .context("hairpin mode")?;
         set_link(
             &netlink,
-            LinkUnspec::new_with_index(peer)
+            LinkUnspec::new_with_ifindex(peer)
                 .name(UPLINK)
                 .setns_by_fd(target),
         )
@@ -252,7 +252,7 @@ pub(crate) fn attach_pod(
     })?;
     with_netlink(pod, async move |netlink| {
         let device = link_index(&netlink, UPLINK).await?;
-        set_link(&netlink, LinkUnspec::new_with_index(device).up()).await?;
+        set_link(&netlink, LinkUnspec::new_with_ifindex(device).up()).await?;
         for PodAddress { address, gateway } in addresses {
             add_address(&netlink, device, address).await?;
             add_route(&netlink, None, gateway, device).await?;
@@ -268,7 +268,7 @@ pub(crate) fn detach_pod(node: &Netns, host_device: &str) -> Result<()> {
         match link_index(&netlink, &host).await {
             Ok(index) => netlink
                 .link()
-                .del(index)
+                .del_ifindex(index)
                 .execute()
                 .await
                 .context("a pod's device"),
@@ -301,18 +301,20 @@ pub fn attach_to_link(
         );
         set_link(
             &netlink,
-            LinkUnspec::new_with_index(near).controller(bridge).up(),
+            LinkUnspec::new_with_ifindex(near).controller(bridge).up(),
         )
         .await?;
         set_link(
             &netlink,
-            LinkUnspec::new_with_index(far).name(UPLINK).setns_by_fd(fd),
+            LinkUnspec::new_with_ifindex(far)
+                .name(UPLINK)
+                .setns_by_fd(fd),
         )
         .await
     })?;
     with_netlink(target, async move |netlink| {
         let device = link_index(&netlink, UPLINK).await?;
-        set_link(&netlink, LinkUnspec::new_with_index(device).up()).await?;
+        set_link(&netlink, LinkUnspec::new_with_ifindex(device).up()).await?;
         add_addresses(&netlink, device, addresses).await
     })
 }
@@ -407,8 +409,8 @@ where
 pub(crate) async fn link_index(netlink: &Handle, name: &str) -> Result<u32> {
     let found = netlink
         .link()
-        .get()
-        .match_name(name.to_owned())
+        .dump()
+        .match_name(name)
         .execute()
         .try_next()
         .await;
@@ -423,8 +425,8 @@ async fn mac_address(netlink: &Handle, name: &str) -> Result<String> {
     use netlink_packet_route::link::LinkAttribute;
     let found = netlink
         .link()
-        .get()
-        .match_name(name.to_owned())
+        .dump()
+        .match_name(name)
         .execute()
         .try_next()
         .await
@@ -468,7 +470,7 @@ async fn add_addresses(netlink: &Handle, device: u32, addresses: IpPair) -> Resu
 async fn add_address(netlink: &Handle, device: u32, address: IpAddr) -> Result<()> {
     let request = netlink
         .address()
-        .add(device, address, POD_PREFIX.of(address));
+        .add_ip(device, address, POD_PREFIX.of(address));
     let added = request.execute().await;
     added.with_context(|| format!("cannot add the address {address}"))
 }
@@ -503,9 +505,9 @@ async fn add_route(
         (None, IpAddr::V4(_)) => (Ipv4Addr::UNSPECIFIED.into(), 0),
         (None, IpAddr::V6(_)) => (Ipv6Addr::UNSPECIFIED.into(), 0),
     };
-    let route = RouteMessageBuilder::<IpAddr>::new()
-        .destination_prefix(destination, prefix)?
-        .gateway(gateway)?
+    let route = RouteMessageBuilder::<IpAddr>::new_static()
+        .destination_prefix(destination, prefix)
+        .gateway(gateway)
         .output_interface(device);
     let added = netlink.route().add(route.build()).execute().await;
     added.with_context(|| format!("cannot add a route via {gateway}"))

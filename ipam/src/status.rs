@@ -56,7 +56,7 @@ impl StatusWriter {
     pub(crate) async fn flush(&mut self) {
         let doubled = |delay: Duration| (delay * 2).min(MAX_RETRY_DELAY);
         let delay = self.retry_delay.map_or(MIN_RETRY_DELAY, doubled);
-        self.retry_delay = Some(delay).filter(|_| !self.queue.is_empty());
+        self.retry_delay = (!self.queue.is_empty()).then_some(delay);
         let api = &self.api;
         stream::iter(std::mem::take(&mut self.queue))
             .for_each_concurrent(CONCURRENT_WRITES, |(resource, key, patch)| async move {

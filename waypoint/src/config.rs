@@ -376,7 +376,7 @@ fn upgrades(reader: &mut Reader<'_>) -> Vec<HeaderValue> {
         if name.eq_ignore_ascii_case("websocket") {
             protocols.push(HeaderValue::from_static("websocket"));
         } else if name.bytes().all(is_name_char) && !name.eq_ignore_ascii_case("h2c") {
-            protocols.extend(HeaderValue::from_str(name));
+            protocols.extend(HeaderValue::from_bytes(name.as_bytes()));
         } else {
             let reason = format!("{name:?} is not a protocol that can be upgraded to");
             reader.add_error("HTTP_UPGRADES", &reason);

@@ -207,7 +207,7 @@ impl ConnectionLimiter {
         let increment = |open: usize| (open < self.limit.current(open)).then_some(open + 1);
         let acquired = self
             .open
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, increment);
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, increment);
         match acquired {
             Ok(_) => {
                 self.limit.take(1);

@@ -244,7 +244,8 @@ fn status(names: &[String], scope: &ListArgs, deadline: Option<Instant>) -> Comm
             .iter()
             .all(|waypoint| gateway::is_programmed(waypoint))
     {
-        target.wait(&waypoints, deadline);
+        // The status that is read next decides the exit code.
+        let _ = target.wait(&waypoints, deadline);
         waypoints = fetch()?;
     }
     if !waypoints

@@ -164,7 +164,7 @@ impl SeqPacketListener {
     }
 
     pub async fn accept(&self) -> io::Result<SeqPacket> {
-        let accept = |fd: &OwnedFd| Ok(take_ownership(accept4(fd.as_raw_fd(), flags())?));
+        let accept = |fd: &OwnedFd| Ok(accept4(fd, flags())?);
         SeqPacket::from_fd(self.fd.async_io(Interest::READABLE, accept).await?)
     }
 }
@@ -222,8 +222,8 @@ fn receive(socket: BorrowedFd<'_>, max: usize) -> io::Result<Packet> {
     reason = "the kernel hands out new descriptors as integers"
 )]
 fn take_ownership(fd: RawFd) -> OwnedFd {
-    // SAFETY: every caller passes, exactly once, a descriptor that the kernel has just created for this process in
-    // accept4 or recvmsg, and that has no other owner.
+    // SAFETY: the caller passes, exactly once, a descriptor that the kernel has just created for this process in
+    // recvmsg, and that has no other owner.
     unsafe { OwnedFd::from_raw_fd(fd) }
 }
 

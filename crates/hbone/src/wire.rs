@@ -107,7 +107,7 @@ impl GatewayRequest {
             headers.insert(SOURCE, HeaderValue::from_static(value));
         }
         if let Some(endpoint) = &self.endpoint
-            && let Ok(value) = HeaderValue::from_str(endpoint)
+            && let Ok(value) = HeaderValue::from_bytes(endpoint.as_bytes())
         {
             headers.insert(ENDPOINT, value);
         }
@@ -188,12 +188,12 @@ impl ConnectRequest {
             headers.insert(TRACEPARENT, traceparent.to_header());
         }
         if let Some(network) = &self.network
-            && let Ok(value) = HeaderValue::from_str(network)
+            && let Ok(value) = HeaderValue::from_bytes(network.as_bytes())
         {
             headers.insert(FORWARDED_NETWORK, value);
         }
         if let Some(caller) = &self.caller
-            && let Ok(value) = HeaderValue::from_str(caller.as_str())
+            && let Ok(value) = HeaderValue::from_bytes(caller.as_str().as_bytes())
         {
             headers.insert(CALLER, value);
         }

@@ -73,7 +73,7 @@ impl Client {
         };
         head.uri = (target.parse()).map_err(|_| Error::InvalidUrl("the path is not valid"))?;
 
-        let authority = HeaderValue::from_str(&host);
+        let authority = HeaderValue::from_bytes(host.as_bytes());
         let authority = authority.map_err(|_| Error::InvalidUrl("the host is not valid"))?;
         head.headers.entry(HOST).or_insert(authority);
         head.headers.entry(USER_AGENT).or_insert(AGENT);

@@ -78,7 +78,7 @@ pub fn authorization_of(url: &Uri) -> Option<HeaderValue> {
 
 /// A header value that `Debug` hides.
 pub fn sensitive(text: &str) -> Option<HeaderValue> {
-    let mut value = HeaderValue::from_str(text).ok()?;
+    let mut value = HeaderValue::from_bytes(text.as_bytes()).ok()?;
     value.set_sensitive(true);
     Some(value)
 }

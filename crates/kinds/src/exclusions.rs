@@ -163,7 +163,7 @@ mod tests {
 
         let expected = Exclusions {
             inbound_ports: [80..=81, 9090..=9090].into_iter().collect(),
-            outbound_ports: [5432..=5432].into_iter().collect(),
+            outbound_ports: (5432..=5432).into(),
             sources: vec!["fd00::1/128".parse().unwrap()],
             destinations: vec!["10.0.0.0/8".parse().unwrap()],
             interfaces: vec!["net1".to_owned()],
@@ -179,7 +179,7 @@ mod tests {
         let annotations = annotated(&[(OUTBOUND_PORTS, &ports)]);
         let (parsed, invalid) = Exclusions::parse(&annotations, &|_| None);
 
-        assert_eq!(parsed.outbound_ports.ranges(), [1..=256]);
+        assert_eq!(parsed.outbound_ports, (1..=256).into());
         assert!(matches!(invalid[..], [InvalidEntry { entry: "257", .. }]));
     }
 }

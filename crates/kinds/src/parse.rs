@@ -321,7 +321,7 @@ impl DocumentReader<'_> {
         };
         if let Some(items) = list_items(node, kind_name) {
             let defaults = ListDefaults {
-                api_version: Some(api_version).filter(|_| kind_name != "List"),
+                api_version: (kind_name != "List").then_some(api_version),
                 kind: kind_name
                     .strip_suffix("List")
                     .filter(|kind| !kind.is_empty()),

@@ -212,27 +212,31 @@ enum Key<'i> {
 impl<'i> TreeBuilder<'i, '_> {
     fn event(&mut self, event: Event<'i>, line: u32) -> Result<(), SyntaxError> {
         match event {
-            Event::DocumentStart(..) => {
+            Event::DocumentStart { .. } => {
                 self.anchors.clear();
                 Ok(())
             }
-            Event::Scalar(text, style, anchor, tag) => {
-                self.scalar(text, style, anchor, tag.as_deref(), line)
+            Event::Scalar {
+                value,
+                style,
+                anchor_id,
+                tag,
+                ..
+            } => self.scalar(value, style, anchor_id, tag.as_deref(), line),
+            Event::SequenceStart { anchor_id, .. } => {
+                self.start(line, anchor_id, Content::Sequence(Vec::new()))
             }
-            Event::SequenceStart(_, anchor, _) => {
-                self.start(line, anchor, Content::Sequence(Vec::new()))
-            }
-            Event::MappingStart(_, anchor, _) => self.start(
+            Event::MappingStart { anchor_id, .. } => self.start(
                 line,
-                anchor,
+                anchor_id,
                 Content::Mapping {
                     entries: Vec::new(),
                     merges: Vec::new(),
                     key: None,
                 },
             ),
-            Event::SequenceEnd | Event::MappingEnd => self.end(),
-            Event::Alias(anchor) => self.alias(anchor, line),
+            Event::SequenceEnd { .. } | Event::MappingEnd { .. } => self.end(),
+            Event::Alias { anchor_id, .. } => self.alias(anchor_id, line),
             _ => Ok(()),
         }
     }
@@ -314,7 +318,7 @@ impl<'i> TreeBuilder<'i, '_> {
                 key: key @ None, ..
             } = &mut open.content
         {
-            let merge = text == "<<" && style == ScalarStyle::Plain;
+            let merge = text == "<<" && matches!(style, ScalarStyle::Plain { .. });
             let anchored = (anchor != 0).then(|| Value::Text(text.clone()));
             *key = Some(if merge { Key::Merge } else { Key::Field(text) });
             if let Some(value) = anchored {
@@ -335,7 +339,7 @@ impl<'i> TreeBuilder<'i, '_> {
             {
                 typed_scalar(&text).unwrap_or_else(|| resolve(text))
             }
-            _ if style == ScalarStyle::Plain => resolve(text),
+            _ if matches!(style, ScalarStyle::Plain { .. }) => resolve(text),
             _ => Value::Text(text),
         };
         self.attach(Node { line, value }, anchor)

@@ -140,7 +140,7 @@ impl AddressLists {
 
 impl ErrorPage {
     fn compile(page: &wire::ErrorPage) -> Self {
-        let content_type = HeaderValue::from_str(&page.content_type);
+        let content_type = HeaderValue::from_bytes(page.content_type.as_bytes());
         Self {
             statuses: page.statuses.as_slice().into(),
             replaces_responses: page.replaces_responses,

@@ -140,8 +140,8 @@ impl<'p> NamespacePolicies<'p> {
                 .is_some_and(|selector| selector.matches(&workload.labels))
             {
                 let ports = match &server.port {
-                    None => PortSet::from_iter([1..=u16::MAX]),
-                    Some(PortReference::Number(port)) => PortSet::from_iter([*port..=*port]),
+                    None => PortSet::from(1..=u16::MAX),
+                    Some(PortReference::Number(port)) => PortSet::from(*port..=*port),
                     Some(PortReference::Name(name)) => {
                         let named = workload.ports.iter().filter(|(own, _)| own == name);
                         named.map(|(_, port)| *port..=*port).collect()
@@ -175,7 +175,7 @@ impl<'p> NamespacePolicies<'p> {
             taken = union(&taken, &ports);
         }
         // The injector has copied the namespace's annotations to a sidecar pod.
-        let inherited = Some(namespace).filter(|_| workload.kind == WorkloadKind::Pod);
+        let inherited = (workload.kind == WorkloadKind::Pod).then_some(namespace);
         let defaults = || std::iter::once(&workload.defaults).chain(inherited);
         let policy = defaults().find_map(|defaults| defaults.policy);
         let policy = policy.unwrap_or(self.settings.default_policy);

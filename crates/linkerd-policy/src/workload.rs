@@ -58,7 +58,7 @@ impl Defaults {
                         REQUIRE_IDENTITY,
                         format!("{reason}; all ports require an identity"),
                     );
-                    PortSet::from_iter([1..=u16::MAX])
+                    PortSet::from(1..=u16::MAX)
                 })
         });
         Self {

@@ -163,7 +163,10 @@ impl HttpGetSpec {
         };
         let path = format!("/{}", self.path.strip_prefix('/').unwrap_or(&self.path));
         let header = |HeaderSpec { name, value }: &HeaderSpec| {
-            let parsed = name.parse().ok().zip(value.parse().ok());
+            let parsed = name
+                .parse()
+                .ok()
+                .zip(HeaderValue::from_bytes(value.as_bytes()).ok());
             parsed.ok_or_else(|| format!("httpGet.httpHeaders: {name:?} is not a valid header"))
         };
         Ok(HttpGet {

@@ -65,7 +65,7 @@ impl MemoryBudget {
         let add = |used: usize| used.checked_add(bytes).filter(|sum| *sum <= account.limit);
         let added = account
             .used
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, add);
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, add);
         added.map_err(|_| BudgetExceeded {
             name: Arc::clone(&account.name),
             limit: account.limit,

@@ -24,10 +24,10 @@ pub(crate) async fn replace(node: Node, layout: Layout, path: Path) -> Result<()
     tokio::spawn(connection);
     let next_hop = node.other().uplink();
     for network in remote_networks(node, layout) {
-        let v4 =
-            RouteMessageBuilder::<Ipv4Addr>::new().destination_prefix(network.v4, POD_PREFIX.v4);
-        let v6 =
-            RouteMessageBuilder::<Ipv6Addr>::new().destination_prefix(network.v6, POD_PREFIX.v6);
+        let v4 = RouteMessageBuilder::<Ipv4Addr>::new_static()
+            .destination_prefix(network.v4, POD_PREFIX.v4);
+        let v6 = RouteMessageBuilder::<Ipv6Addr>::new_static()
+            .destination_prefix(network.v6, POD_PREFIX.v6);
         let routes = match path {
             Path::Open => [
                 v4.gateway(next_hop.v4).build(),
@@ -40,7 +40,7 @@ pub(crate) async fn replace(node: Node, layout: Layout, path: Path) -> Result<()
         };
         let families = IpFamily::of_kernel().select(network).len();
         for route in routes.into_iter().take(families) {
-            let replaced = netlink.route().add(route).replace().execute().await;
+            let replaced = netlink.route().replace(route).execute().await;
             replaced
                 .with_context(|| format!("cannot set the route of {node} to {}", network.v4))?;
         }

@@ -29,11 +29,11 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ),
     (
         "redirect",
-        "cni-plugin nftables cluster kinds capture http-client ops proto admin-api",
+        "cni-plugin netlink-dump nftables cluster kinds capture http-client ops proto admin-api",
     ),
     (
         "ipam",
-        "ipam-core ipam-bgp ipam-cloud http-client cni-plugin nftables cluster kinds capture ops admin-api network-policy",
+        "ipam-core ipam-bgp ipam-cloud http-client cni-plugin netlink-dump nftables cluster kinds capture ops admin-api network-policy",
     ),
     ("ipam-bgp", "ipam-core kinds capture admin-api"),
     ("ipam-cloud", "ipam-core http-client"),
@@ -75,6 +75,7 @@ const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     ("image-push", "wasm-fetch http-client ops"),
     ("wasm-fetch", "http-client proto"),
     ("http-client", "ops"),
+    ("netlink-dump", ""),
     ("nftables", "capture"),
     ("chart", ""),
     ("cni-plugin", ""),

@@ -24,13 +24,14 @@ use e2e::network::in_namespace;
 use futures_util::TryStreamExt as _;
 use http::Request;
 use http::header::CONTENT_TYPE;
+use netlink_packet_route::AddressFamily;
 use netlink_packet_route::rule::RuleAttribute;
 use nix::sys::signal::{Signal, kill};
 use nix::unistd::Pid;
 use prost::Message as _;
 use proto::zds::workload_request::Payload;
 use proto::zds::{Ack, WorkloadRequest, WorkloadResponse, workload_response};
-use rtnetlink::{Handle, IpVersion};
+use rtnetlink::Handle;
 use serde_json::{Value, json};
 use tokio::sync::mpsc;
 
@@ -273,7 +274,7 @@ impl Sandbox {
             const LOOPBACK: u32 = 1;
             handle
                 .address()
-                .add(LOOPBACK, IpAddr::V4(ip), 32)
+                .add_ip(LOOPBACK, IpAddr::V4(ip), 32)
                 .execute()
                 .await?;
             Ok(())
@@ -290,7 +291,11 @@ impl Sandbox {
     /// CHECK covers the netfilter tables.
     fn has_rules(&self) -> Result<bool> {
         with_netlink(&self.netns, async |handle| {
-            let rules = handle.rule().get(IpVersion::V4).execute();
+            let rules = handle
+                .rule()
+                .dump()
+                .match_family(AddressFamily::Inet)
+                .execute();
             Ok(rules.try_collect::<Vec<_>>().await?.len() > 3)
         })
     }
@@ -302,7 +307,8 @@ impl Sandbox {
         with_netlink(&self.netns, async |handle| {
             let rules: Vec<_> = handle
                 .rule()
-                .get(IpVersion::V4)
+                .dump()
+                .match_family(AddressFamily::Inet)
                 .execute()
                 .try_collect()
                 .await?;

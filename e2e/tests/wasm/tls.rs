@@ -11,6 +11,7 @@ use rcgen::{
     BasicConstraints, Certificate, CertificateParams, CertifiedIssuer, DistinguishedName, DnType,
     IsCa, KeyPair, SanType,
 };
+use rustls::crypto::aws_lc_rs;
 use rustls::pki_types::PrivateKeyDer;
 use rustls::{ClientConfig, RootCertStore, ServerConfig};
 use serde_json::{Value, json};
@@ -76,7 +77,10 @@ pub(crate) fn envoy_context() -> Value {
 pub(crate) fn connector() -> TlsConnector {
     let mut roots = RootCertStore::empty();
     roots.add(CA.der().clone()).unwrap();
-    let builder = ClientConfig::builder().with_root_certificates(roots);
+    let builder = ClientConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_root_certificates(roots);
     let mut config = builder
         .with_client_auth_cert(vec![CLIENT.certificate.der().clone()], CLIENT.private_key())
         .unwrap();
@@ -85,7 +89,10 @@ pub(crate) fn connector() -> TlsConnector {
 }
 
 pub(crate) fn start_server(host: &Host) {
-    let builder = ServerConfig::builder().with_no_client_auth();
+    let builder = ServerConfig::builder_with_provider(Arc::new(aws_lc_rs::default_provider()))
+        .with_safe_default_protocol_versions()
+        .unwrap()
+        .with_no_client_auth();
     let mut config = builder
         .with_single_cert(vec![SERVER.certificate.der().clone()], SERVER.private_key())
         .unwrap();

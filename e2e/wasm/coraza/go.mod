@@ -1,6 +1,6 @@
 module culvert/e2e/wasm/coraza
 
-go 1.26
+go 1.27
 
 require (
 	github.com/corazawaf/coraza-proxy-wasm v0.0.0-20260824140537-b1770f5b0be3

@@ -27,7 +27,7 @@ pub(crate) fn run(data: &[u8]) {
                 let mut headers = HeaderMap::new();
                 for line in lines.take(32) {
                     let (name, value) = line.split_once(':').unwrap_or((line, ""));
-                    let (name, value) = (name.parse::<HeaderName>(), HeaderValue::from_str(value));
+                    let (name, value) = (name.parse::<HeaderName>(), HeaderValue::from_bytes(value.as_bytes()));
                     if let (Ok(name), Ok(value)) = (name, value) {
                         headers.append(name, value);
                     }

@@ -47,7 +47,7 @@ fn check_request(settings: &Settings, identity: &SpiffeId, text: &str) {
     let (method, authority, path) = (field(), field(), field());
     let mut headers = HeaderMap::new();
     for (name, value) in lines.take(32).filter_map(|line| line.split_once(':')) {
-        if let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), HeaderValue::from_str(value)) {
+        if let (Ok(name), Ok(value)) = (name.parse::<HeaderName>(), HeaderValue::from_bytes(value.as_bytes())) {
             headers.append(name, value);
         }
     }

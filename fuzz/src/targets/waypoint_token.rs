@@ -53,7 +53,7 @@ fn check_request(rules: &[JwtRule], text: &str) {
         let (name, value) = line.split_once(':').unwrap_or((line, ""));
         if let (Ok(name), Ok(value)) = (
             name.parse::<HeaderName>(),
-            HeaderValue::from_str(value.trim()),
+            HeaderValue::from_bytes(value.trim().as_bytes()),
         ) {
             head.headers.append(name, value);
         }

@@ -10,7 +10,6 @@ use std::time::Duration;
 
 use anyhow::Context;
 use capture::Netns;
-use futures_util::TryStreamExt;
 use ipam_core::resource::{CiliumNode, Node, NodeAddress};
 use ipam_core::{Family, PerFamily};
 use ipnet::IpNet;
@@ -86,22 +85,12 @@ pub(super) struct NodeNetworks {
 impl NodeNetworks {
     pub(super) async fn read(node: Option<&Node>) -> anyhow::Result<Self> {
         let handle = netlink::connect()?;
-        let links: Vec<_> = handle
-            .link()
-            .get()
-            .execute()
-            .try_collect()
-            .await
-            .context("listing interfaces")?;
+        let links = netlink::links(&handle).await?;
         let links: BTreeMap<_, _> = links
             .iter()
             .map(|link| (link.header.index, name_and_kind(link)))
             .collect();
-        let messages: Vec<_> = handle
-            .address()
-            .get()
-            .execute()
-            .try_collect()
+        let messages = netlink_dump::collect(|| handle.address().dump().execute())
             .await
             .context("listing addresses")?;
         let addresses = messages.iter().filter_map(|message| {
@@ -189,24 +178,15 @@ pub(super) async fn unpublished_addresses(
     let handle = netlink::connect()?;
     let mut candidates = Vec::new();
     for published in node.addresses() {
-        let dump = handle
-            .address()
-            .get()
-            .set_address_filter(published)
-            .execute();
-        for message in dump
-            .try_collect::<Vec<_>>()
-            .await
-            .context("listing addresses")?
-        {
-            candidates.extend(netlink::addresses(&handle, message.header.index).await?);
+        for interface in netlink::interfaces_with(&handle, published).await? {
+            candidates.extend(netlink::addresses(&handle, interface).await?);
         }
     }
 
     // For IPv6, the first flag means a temporary address.
     let unstable = AddressHeaderFlags::Secondary
         | AddressHeaderFlags::Deprecated
-        | AddressHeaderFlags::Dadfailed;
+        | AddressHeaderFlags::DadFailed;
     candidates.retain(|(ip, message)| {
         Family::of(*ip) == family
             && message.header.scope == AddressScope::Universe

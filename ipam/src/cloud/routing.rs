@@ -16,7 +16,6 @@ use std::net::IpAddr;
 
 use anyhow::{Context as _, bail};
 use capture::contract::Mark;
-use futures_util::TryStreamExt as _;
 use ipam_cloud::node::{gateway, interface_of, pod_interfaces, vpc_cidrs};
 use ipam_core::Family;
 use ipam_core::resource::{CiliumNode, Eni};
@@ -26,7 +25,7 @@ use netlink_packet_route::link::{LinkAttribute, LinkMessage};
 use netlink_packet_route::route::{RouteAttribute, RouteHeader, RouteProtocol};
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleMessage};
 use nftables::model::{self as nft, Action, BaseChain, ChainKind, CmpOp, Hook, Match};
-use rtnetlink::{Handle, IpVersion, LinkUnspec};
+use rtnetlink::{Handle, LinkUnspec};
 
 use crate::datapath::netlink::{self, failed};
 use crate::datapath::{Options, blocking, veth};
@@ -313,7 +312,7 @@ impl Routing {
                 let mut route = netlink::route(destination, via, Some(link.index));
                 route.header.protocol = PROTOCOL;
                 route.attributes.push(RouteAttribute::Table(table(eni)));
-                let added = handle.route().add(route).replace().execute().await;
+                let added = handle.route().replace(route).execute().await;
                 added.map_err(failed(format!(
                     "adding the route to {destination} for {}",
                     eni.id
@@ -331,7 +330,10 @@ impl Routing {
         own_ip: Option<IpAddr>,
         subnet: Option<IpNet>,
     ) -> io::Result<()> {
-        let change = LinkUnspec::new_with_index(link.index).mtu(mtu).up().build();
+        let change = LinkUnspec::new_with_ifindex(link.index)
+            .mtu(mtu)
+            .up()
+            .build();
         handle
             .link()
             .change(change)
@@ -383,9 +385,9 @@ fn table(eni: &Eni) -> u32 {
 }
 
 async fn add_rule(handle: &Handle, rule: Rule) -> io::Result<()> {
-    let mut request = handle.rule().add();
-    *request.message_mut() = rule.message(PROTOCOL);
-    match request
+    match handle
+        .rule()
+        .add(rule.message(PROTOCOL))
         .execute()
         .await
         .map_err(failed(format!("adding the rule {rule:?}")))
@@ -401,9 +403,14 @@ async fn delete_rules(
     is_stale: &(dyn Fn(Rule) -> bool + Sync),
 ) -> io::Result<BTreeSet<Rule>> {
     let (mut kept, mut affected) = (BTreeSet::new(), BTreeSet::new());
-    for version in [IpVersion::V4, IpVersion::V6] {
-        let dump = handle.rule().get(version).execute();
-        let messages: Vec<_> = dump.try_collect().await.map_err(failed("reading rules"))?;
+    for family in [AddressFamily::Inet, AddressFamily::Inet6] {
+        let messages =
+            match netlink_dump::collect(|| handle.rule().dump().match_family(family).execute())
+                .await
+            {
+                Err(error) if netlink::is_errno(&error, libc::EAFNOSUPPORT) => continue,
+                messages => messages.map_err(failed("reading rules"))?,
+            };
         for (rule, protocol) in messages.iter().filter_map(Rule::parse) {
             if !is_stale(rule) {
                 if protocol == PROTOCOL {
@@ -432,11 +439,7 @@ struct Link {
 
 /// The interfaces that are not part of a bond or bridge, whose members have its MAC address.
 async fn links(handle: &Handle) -> io::Result<Vec<Link>> {
-    let dump = handle.link().get().execute();
-    let messages: Vec<LinkMessage> = dump
-        .try_collect()
-        .await
-        .map_err(failed("reading interfaces"))?;
+    let messages = netlink::links(handle).await?;
     let parse = |message: LinkMessage| {
         let mut link = Link {
             index: message.header.index,

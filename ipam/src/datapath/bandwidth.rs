@@ -49,18 +49,18 @@ pub(super) async fn limit(
         TcAttribute::Kind("tbf".into()),
         TcAttribute::Options(options(rate_bits, burst_bits)),
     ];
-    let mut request = NetlinkMessage::from(RouteNetlinkMessage::NewQueueDiscipline(message));
+    let mut request = NetlinkMessage::from(RouteNetlinkMessage::NewQdisc(message));
     request.header.flags = NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE;
 
     let send = async {
         match handle
-            .clone()
             .request(request)?
             .next()
             .await
+            .transpose()?
             .map(|reply| reply.payload)
         {
-            Some(NetlinkPayload::Error(error)) if error.code.is_some() => {
+            Some(NetlinkPayload::Error(error)) if !error.is_ack() => {
                 Err(rtnetlink::Error::NetlinkError(error))
             }
             _ => Ok(()),

@@ -29,17 +29,19 @@ pub(super) async fn detect(handle: &Handle, addresses: &[IpAddr]) -> u32 {
         };
     let mut interfaces = Vec::from_iter(default);
     for ip in addresses {
-        let dump = handle.address().get().set_address_filter(*ip).execute();
-        let found: Vec<_> = dump.try_collect().await.unwrap_or_default();
-        interfaces.extend(found.iter().map(|message| message.header.index));
+        interfaces.extend(
+            netlink::interfaces_with(handle, *ip)
+                .await
+                .unwrap_or_default(),
+        );
     }
 
     let mut mtus = Vec::new();
     for index in interfaces {
         if let Ok(Some(link)) = handle
             .link()
-            .get()
-            .match_index(index)
+            .dump()
+            .match_ifindex(index)
             .execute()
             .try_next()
             .await

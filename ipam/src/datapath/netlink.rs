@@ -11,10 +11,11 @@ use ipnet::IpNet;
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::address::{AddressAttribute, AddressHeaderFlags, AddressMessage};
 use netlink_packet_route::link::{LinkFlags, LinkMessage};
+use netlink_packet_route::neighbour::{NeighbourMessage, NeighbourState};
 use netlink_packet_route::route::{
     RouteAddress, RouteAttribute, RouteHeader, RouteMessage, RouteProtocol, RouteScope, RouteType,
 };
-use rtnetlink::{Handle, MulticastGroup};
+use rtnetlink::{Handle, MulticastGroup, NeighbourMessageBuilder, RouteMessageBuilder};
 use tokio::sync::watch;
 use xxhash_rust::xxh64::xxh64;
 
@@ -61,9 +62,9 @@ pub(crate) fn watch_routes() -> io::Result<watch::Receiver<()>> {
     tokio::spawn(connection);
 
     let (sender, receiver) = watch::channel(());
-    tokio::spawn(
-        async move { while messages.next().await.is_some() && sender.send(()).is_ok() {} },
-    );
+    tokio::spawn(async move {
+        while matches!(messages.next().await, Some(Ok(_))) && sender.send(()).is_ok() {}
+    });
     Ok(receiver)
 }
 
@@ -86,13 +87,19 @@ pub fn failed(operation: impl Display) -> impl FnOnce(rtnetlink::Error) -> io::E
     }
 }
 
-pub(super) fn is_errno(error: &rtnetlink::Error, errno: i32) -> bool {
-    matches!(error, rtnetlink::Error::NetlinkError(message) if message.raw_code() == -errno)
+pub(crate) fn is_errno(error: &rtnetlink::Error, errno: i32) -> bool {
+    matches!(error, rtnetlink::Error::NetlinkError(message) if message.code == -errno)
+}
+
+/// All interfaces.
+pub(crate) async fn links(handle: &Handle) -> io::Result<Vec<LinkMessage>> {
+    let links = netlink_dump::collect(|| handle.link().dump().execute()).await;
+    links.map_err(failed("reading interfaces"))
 }
 
 /// The interface of this name, if it exists.
 pub async fn find_link(handle: &Handle, name: &str) -> io::Result<Option<LinkMessage>> {
-    let request = handle.link().get().match_name(name.to_owned());
+    let request = handle.link().dump().match_name(name);
     match request.execute().try_next().await {
         Err(error) if is_errno(&error, libc::ENODEV) => Ok(None),
         found => found.map_err(failed(format!("reading interface {name}"))),
@@ -125,7 +132,7 @@ pub async fn link(handle: &Handle, name: &str) -> io::Result<LinkMessage> {
 /// Deletes an interface, if it exists. Deleting one end of a veth pair deletes the other, and the routes of both.
 pub async fn delete_link(handle: &Handle, name: &str) -> io::Result<()> {
     let message = rtnetlink::LinkUnspec::new_with_name(name).build();
-    match handle.link().del_with_message(message).execute().await {
+    match handle.link().del(message).execute().await {
         Err(error) if is_errno(&error, libc::ENODEV) => Ok(()),
         deleted => deleted.map_err(failed(format!("deleting interface {name}"))),
     }
@@ -135,13 +142,13 @@ pub async fn delete_link(handle: &Handle, name: &str) -> io::Result<()> {
 pub async fn add_address(handle: &Handle, interface: u32, ip: IpAddr) -> io::Result<()> {
     let mut request = handle
         .address()
-        .add(interface, ip, IpNet::from(ip).prefix_len());
+        .add_ip(interface, ip, IpNet::from(ip).prefix_len());
     let message = request.message_mut();
     message
         .attributes
         .retain(|attribute| !matches!(attribute, AddressAttribute::Broadcast(_)));
     if ip.is_ipv6() {
-        message.header.flags |= AddressHeaderFlags::Nodad;
+        message.header.flags |= AddressHeaderFlags::NoDad;
     }
     request
         .execute()
@@ -154,15 +161,10 @@ pub async fn addresses(
     handle: &Handle,
     interface: u32,
 ) -> io::Result<Vec<(IpAddr, AddressMessage)>> {
-    let dump = handle
-        .address()
-        .get()
-        .set_link_index_filter(interface)
-        .execute();
-    let messages: Vec<_> = dump
-        .try_collect()
-        .await
-        .map_err(failed("reading addresses"))?;
+    let messages =
+        netlink_dump::collect(|| handle.address().dump().match_ifindex(interface).execute())
+            .await
+            .map_err(failed("reading addresses"))?;
     let with_ip = |message: AddressMessage| {
         let ip = message
             .attributes
@@ -174,6 +176,29 @@ pub async fn addresses(
         Some((ip?, message))
     };
     Ok(messages.into_iter().filter_map(with_ip).collect())
+}
+
+/// The interfaces that have this address.
+pub(crate) async fn interfaces_with(handle: &Handle, ip: IpAddr) -> io::Result<Vec<u32>> {
+    let messages = netlink_dump::collect(|| handle.address().dump().execute()).await;
+    let mut messages = messages.map_err(failed("reading addresses"))?;
+    let forms = [AddressAttribute::Address(ip), AddressAttribute::Local(ip)];
+    messages.retain(|message| forms.iter().any(|form| message.attributes.contains(form)));
+    Ok(messages
+        .iter()
+        .map(|message| message.header.index)
+        .collect())
+}
+
+/// A permanent neighbour.
+pub(super) fn neighbour(interface: u32, ip: IpAddr, mac: Mac) -> NeighbourMessage {
+    let neighbour = NeighbourMessageBuilder::new()
+        .ifindex(interface)
+        .destination(ip);
+    neighbour
+        .link_layer_address(&mac.0)
+        .state(NeighbourState::Permanent)
+        .build()
 }
 
 /// `0.0.0.0/0` or `::/0`, by the family of `ip`.
@@ -231,23 +256,18 @@ pub fn parse_route(message: &RouteMessage) -> Option<(IpNet, Option<IpAddr>)> {
 
 /// The routes of the main table, of both families.
 pub async fn main_routes(handle: &Handle) -> io::Result<Vec<RouteMessage>> {
-    let dump = handle.route().get(RouteMessage::default()).execute();
-    let mut routes: Vec<_> = dump.try_collect().await.map_err(failed("reading routes"))?;
+    let routes = netlink_dump::collect(|| handle.route().dump().execute()).await;
+    let mut routes = routes.map_err(failed("reading routes"))?;
     routes.retain(|route| route.header.table == RouteHeader::RT_TABLE_MAIN);
     Ok(routes)
 }
 
 /// The interface through which the kernel would reach `ip`, if it has a route. Sends no packet.
 pub async fn output_interface(handle: &Handle, ip: IpAddr) -> Option<u32> {
-    let mut lookup = route(ip.into(), None, None);
-    lookup.header.protocol = RouteProtocol::Unspec;
-    let found = handle
-        .route()
-        .get(lookup)
-        .execute()
-        .try_next()
-        .await
-        .ok()??;
+    let lookup =
+        RouteMessageBuilder::<IpAddr>::new().destination_prefix(ip, IpNet::from(ip).prefix_len());
+    let request = handle.route().lookup(lookup.build()).ok()?;
+    let found = request.execute().try_next().await.ok()??;
     found
         .attributes
         .iter()

@@ -64,7 +64,7 @@ pub(super) async fn sync_addresses(
 async fn set_up(handle: &Handle, name: &str) -> io::Result<u32> {
     let link = netlink::link(handle, name).await?.header;
     if !link.flags.contains(LinkFlags::Up) {
-        let change = LinkUnspec::new_with_index(link.index).up().build();
+        let change = LinkUnspec::new_with_ifindex(link.index).up().build();
         let setting = failed(format!("setting interface {name} up"));
         handle.link().set(change).execute().await.map_err(setting)?;
     }

@@ -70,7 +70,7 @@ impl Route {
             NextHop::Unreachable => message.header.kind = RouteType::Unreachable,
             NextHop::Direct(_) => {}
             NextHop::Tunnel(_) | NextHop::Fallback(_) => {
-                message.header.flags |= RouteFlags::Onlink;
+                message.header.flags |= RouteFlags::OnLink;
                 message.attributes.extend(tunnel.map(RouteAttribute::Oif));
             }
         }
@@ -187,8 +187,7 @@ impl MainTable {
             };
             let added = handle
                 .route()
-                .add(route.message(tunnel))
-                .replace()
+                .replace(route.message(tunnel))
                 .execute()
                 .await;
             failures.extend(added.map_err(failed(operation)).err());

@@ -11,17 +11,16 @@ use std::collections::BTreeSet;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr};
 
-use futures_util::TryStreamExt as _;
 use netlink_packet_route::AddressFamily;
 use netlink_packet_route::link::{InfoData, InfoVxlan, LinkAttribute, LinkInfo, LinkMessage};
 use netlink_packet_route::neighbour::{
-    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage, NeighbourState,
+    NeighbourAddress, NeighbourAttribute, NeighbourFlags, NeighbourMessage,
 };
 use nftables::model::{
     Action, BaseChain, Chain, ChainKind, CmpOp, Family, Hook, Match, Rule, Set, Table, Transport,
 };
 use nftables::{NftError, SetMembers};
-use rtnetlink::{Handle, LinkUnspec, LinkVxlan};
+use rtnetlink::{Handle, LinkUnspec, LinkVxlan, NeighbourMessageBuilder};
 
 use super::netlink::{self, Mac, failed};
 use super::{Options, masquerade, router};
@@ -154,13 +153,15 @@ pub(super) async fn sync_entries(
     for (mac, ip) in
         delete_others(handle, index, AddressFamily::Bridge, forwarding.collect()).await?
     {
-        let entry = handle
-            .neighbours()
-            .add_bridge(index, &mac.0)
+        let entry = NeighbourMessageBuilder::new()
+            .family(AddressFamily::Bridge)
+            .ifindex(index)
+            .link_layer_address(&mac.0)
             .destination(ip)
             .flags(NeighbourFlags::Own);
-        entry
-            .replace()
+        handle
+            .neighbour()
+            .replace(entry.build())
             .execute()
             .await
             .map_err(failed(format!("adding the forwarding entry for {ip}")))?;
@@ -172,13 +173,9 @@ pub(super) async fn sync_entries(
     for (mac, ip) in
         delete_others(handle, index, AddressFamily::Unspec, neighbours.collect()).await?
     {
-        let entry = handle
-            .neighbours()
-            .add(index, ip)
-            .link_layer_address(&mac.0)
-            .state(NeighbourState::Permanent);
-        entry
-            .replace()
+        handle
+            .neighbour()
+            .replace(netlink::neighbour(index, ip, mac))
             .execute()
             .await
             .map_err(failed(format!("adding neighbour {ip}")))?;
@@ -193,15 +190,10 @@ async fn delete_others(
     family: AddressFamily,
     mut desired: BTreeSet<(Mac, IpAddr)>,
 ) -> io::Result<BTreeSet<(Mac, IpAddr)>> {
-    let dump = handle
-        .neighbours()
-        .get()
-        .set_address_family(family)
-        .execute();
-    let messages: Vec<_> = dump
-        .try_collect()
-        .await
-        .map_err(failed("reading neighbours"))?;
+    let messages =
+        netlink_dump::collect(|| handle.neighbour().dump().match_family(family).execute())
+            .await
+            .map_err(failed("reading neighbours"))?;
     for mut message in messages
         .into_iter()
         .filter(|message| message.header.ifindex == index)
@@ -217,7 +209,7 @@ async fn delete_others(
                 )
             });
             handle
-                .neighbours()
+                .neighbour()
                 .del(message)
                 .execute()
                 .await

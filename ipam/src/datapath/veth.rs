@@ -16,12 +16,11 @@ use std::os::fd::{AsFd as _, AsRawFd as _};
 use std::path::Path;
 
 use capture::Netns;
-use futures_util::TryStreamExt as _;
+use ipnet::IpNet;
 use netlink_packet_route::link::{InfoData, InfoVeth, LinkAttribute, LinkMessage};
-use netlink_packet_route::neighbour::NeighbourState;
 use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteMetric};
 use netlink_packet_route::rule::RuleAction;
-use rtnetlink::{Handle, LinkUnspec, LinkVeth};
+use rtnetlink::{Handle, LinkUnspec, LinkVeth, RuleMessageBuilder};
 use xxhash_rust::xxh64::xxh64;
 
 use super::bandwidth::{self, Bandwidth};
@@ -129,12 +128,8 @@ impl<'a> Pair<'a> {
 
         for gateway in gateways(self.addresses) {
             netlink::enable_forwarding(self.procfs, gateway)?;
-            let neighbour = pod
-                .neighbours()
-                .add(pod_index, gateway)
-                .link_layer_address(&self.host_mac.0);
-            neighbour
-                .state(NeighbourState::Permanent)
+            pod.neighbour()
+                .add(netlink::neighbour(pod_index, gateway, self.host_mac))
                 .execute()
                 .await
                 .map_err(failed(format!("adding neighbour {gateway}")))?;
@@ -166,7 +161,7 @@ impl<'a> Pair<'a> {
             .mtu(mtu)
             .setns_by_fd(netns.as_fd().as_raw_fd());
         let pair = LinkVeth::new(name, self.interface)
-            .set_info_data(InfoData::Veth(InfoVeth::Peer(peer.build())))
+            .set_info_data(InfoData::Veth(vec![InfoVeth::Peer(peer.build())]))
             .address(self.host_mac.0.into())
             .mtu(mtu);
         let creating = failed(format!("creating interface {name} with MTU {mtu}"));
@@ -255,17 +250,12 @@ async fn add_pod_route(
     }
 
     for address in addresses {
-        let rule = pod
-            .rule()
-            .add()
+        let rule = RuleMessageBuilder::<IpAddr>::new()
+            .source_prefix(address.ip, IpNet::from(address.ip).prefix_len())
             .action(RuleAction::ToTable)
             .table_id(number)
             .priority(SOURCE_RULE_PRIORITY);
-        let added = match address.ip {
-            IpAddr::V4(ip) => rule.v4().source_prefix(ip, 32).execute().await,
-            IpAddr::V6(ip) => rule.v6().source_prefix(ip, 128).execute().await,
-        };
-        match added {
+        match pod.rule().add(rule.build()).execute().await {
             Err(error) if netlink::is_errno(&error, libc::EEXIST) => {}
             added => added?,
         }
@@ -280,9 +270,7 @@ pub async fn remove(key: &AttachmentKey) -> io::Result<()> {
 
 /// The attachments that have a pair on this node.
 pub async fn attachments() -> io::Result<Vec<AttachmentKey>> {
-    let host = netlink::connect()?;
-    let dump = host.link().get().execute().try_collect::<Vec<_>>();
-    let links = dump.await.map_err(failed("reading interfaces"))?;
+    let links = netlink::links(&netlink::connect()?).await?;
     let attachment = |link: &LinkMessage| {
         let key = link
             .attributes

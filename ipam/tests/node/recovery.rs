@@ -73,7 +73,7 @@ fn running_pods_keep_their_addresses_and_gateway_whatever_happens_to_the_journal
     with_netlink(&bridged.netns, async |handle| {
         handle
             .address()
-            .add(1, bridged_ip, 32)
+            .add_ip(1, bridged_ip, 32)
             .execute()
             .await
             .map_err(netlink::failed("adding an address"))

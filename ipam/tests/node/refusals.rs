@@ -134,7 +134,7 @@ fn a_range_that_overlaps_a_network_of_the_node_or_is_too_small_is_refused() {
     with_netlink(&node.netns, async |handle| {
         handle
             .address()
-            .add(1, "10.7.3.4".parse().unwrap(), 16)
+            .add_ip(1, "10.7.3.4".parse().unwrap(), 16)
             .execute()
             .await
             .map_err(netlink::failed("adding an address"))

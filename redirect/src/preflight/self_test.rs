@@ -175,7 +175,7 @@ pub(crate) fn probe(mode: ProbeMode) -> Result<(), String> {
     let members = [(pod_ip(family), UID.to_owned())].into();
     program::apply_host(&node, &host, &members).map_err(|error| error.to_string())?;
     with_rtnetlink(&pod, async |handle| {
-        let default_route = RouteMessageBuilder::<Ipv4Addr>::new().gateway(NODE_V4);
+        let default_route = RouteMessageBuilder::<Ipv4Addr>::new_static().gateway(NODE_V4);
         handle.route().add(default_route.build()).execute().await
     })?;
 
@@ -286,7 +286,7 @@ fn link_namespaces(node: &Netns, pod: &Netns, family: Family) -> Result<(), Stri
     with_rtnetlink(node, async move |handle| {
         let veth = LinkVeth::new("pod", POD_LINK).build();
         handle.link().add(veth).execute().await?;
-        let moved = LinkUnspec::new_with_index(link_index(&handle, POD_LINK).await?)
+        let moved = LinkUnspec::new_with_ifindex(link_index(&handle, POD_LINK).await?)
             .setns_by_fd(fd.as_raw_fd())
             .build();
         handle.link().set(moved).execute().await?;
@@ -300,19 +300,19 @@ fn link_namespaces(node: &Netns, pod: &Netns, family: Family) -> Result<(), Stri
 async fn bring_up(handle: &Handle, link: &str, ip: IpAddr) -> Result<(), rtnetlink::Error> {
     let index = link_index(handle, link).await?;
     let prefix = if ip.is_ipv4() { 24 } else { 64 };
-    let mut request = handle.address().add(index, ip, prefix);
+    let mut request = handle.address().add_ip(index, ip, prefix);
     if ip.is_ipv6() {
         // Duplicate address detection would take a second.
-        let flags = AddressAttribute::Flags(AddressFlags::Nodad);
+        let flags = AddressAttribute::Flags(AddressFlags::NoDad);
         request.message_mut().attributes.push(flags);
     }
     request.execute().await?;
-    let up = LinkUnspec::new_with_index(index).up().build();
+    let up = LinkUnspec::new_with_ifindex(index).up().build();
     handle.link().set(up).execute().await
 }
 
 async fn link_index(handle: &Handle, link: &str) -> Result<u32, rtnetlink::Error> {
-    let mut links = handle.link().get().match_name(link.to_owned()).execute();
+    let mut links = handle.link().dump().match_name(link).execute();
     let found = links.try_next().await?;
     found
         .map(|link| link.header.index)

@@ -2,16 +2,15 @@
 //! Policy routing for marked replies: the ip rule and its local route, in the calling thread's network namespace.
 //! Blocking. Each address family is handled separately, so that a missing one does not block the other.
 
-use std::future::ready;
 use std::io;
 
 use futures_util::TryStreamExt as _;
-use netlink_packet_core::ErrorMessage;
+use netlink_packet_core::{ErrorMessage, NLM_F_ACK, NLM_F_CREATE, NLM_F_REQUEST};
 use netlink_packet_route::AddressFamily;
-use netlink_packet_route::link::{LinkFlags, LinkHeader, LinkMessage};
+use netlink_packet_route::link::{LinkFlags, LinkHeader};
 use netlink_packet_route::route::{RouteAttribute, RouteMessage, RouteScope, RouteType};
 use netlink_packet_route::rule::{RuleAction, RuleAttribute, RuleFlags, RuleMessage};
-use rtnetlink::{Handle, IpVersion, RouteMessageBuilder};
+use rtnetlink::{Handle, RouteMessageBuilder};
 
 use crate::rules::model::Family;
 use crate::rules::plan::Routing;
@@ -166,17 +165,14 @@ impl RouteError {
     /// IPv6 is compiled out or switched off (also on the loopback alone).
     fn is_absent_family(&self) -> bool {
         let Self::Netlink {
-            cause:
-                rtnetlink::Error::NetlinkError(ErrorMessage {
-                    code: Some(code), ..
-                }),
+            cause: rtnetlink::Error::NetlinkError(ErrorMessage { code, .. }),
             ..
         } = self
         else {
             return false;
         };
         matches!(
-            -code.get(),
+            -code,
             libc::EAFNOSUPPORT | libc::EOPNOTSUPP | libc::EACCES | libc::ENODEV
         )
     }
@@ -189,8 +185,7 @@ async fn apply_family(handle: &Handle, routing: Routing) -> Result<SyncOutcome, 
         let route = local_route(routing, loopback_index(handle).await?);
         handle
             .route()
-            .add(route)
-            .replace()
+            .replace(route)
             .execute()
             .await
             .map_err(netlink_error("adding the local route", routing.family))?;
@@ -198,8 +193,10 @@ async fn apply_family(handle: &Handle, routing: Routing) -> Result<SyncOutcome, 
     }
     if find_rules(handle, routing).await?.is_empty() {
         // Do not add exclusively: the kernel would treat a rule with further conditions as a duplicate.
-        let mut request = handle.rule().add().replace();
-        *request.message_mut() = rule(routing);
+        let request = handle
+            .rule()
+            .add(rule(routing))
+            .set_flags(NLM_F_REQUEST | NLM_F_ACK | NLM_F_CREATE);
         request.execute().await.map_err(netlink_error(
             "adding the rule for marked replies",
             routing.family,
@@ -216,9 +213,8 @@ async fn apply_family(handle: &Handle, routing: Routing) -> Result<SyncOutcome, 
 async fn add_interface_routes(handle: &Handle, routing: Routing) -> Result<bool, RouteError> {
     const FIRST_METRIC: u32 = 2048;
     let routes = find_routes(handle, routing).await?;
-    let links = handle.link().get().execute().try_collect().await;
-    let links: Vec<LinkMessage> =
-        links.map_err(netlink_error("reading interfaces", routing.family))?;
+    let links = netlink_dump::collect(|| handle.link().dump().execute()).await;
+    let links = links.map_err(netlink_error("reading interfaces", routing.family))?;
 
     let mut has_added = false;
     for LinkHeader { index, flags, .. } in links.into_iter().map(|link| link.header) {
@@ -232,7 +228,7 @@ async fn add_interface_routes(handle: &Handle, routing: Routing) -> Result<bool,
         route
             .attributes
             .push(RouteAttribute::Priority(FIRST_METRIC.saturating_add(index)));
-        let added = handle.route().add(route).replace().execute().await;
+        let added = handle.route().replace(route).execute().await;
         match added.map_err(netlink_error(
             "adding an interface's local route",
             routing.family,
@@ -279,15 +275,15 @@ async fn find_rules(handle: &Handle, routing: Routing) -> Result<Vec<RuleMessage
 }
 
 async fn all_rules(handle: &Handle, family: Family) -> Result<Vec<RuleMessage>, RouteError> {
-    let version = match family {
-        Family::V4 => IpVersion::V4,
-        Family::V6 => IpVersion::V6,
-    };
-    let rules = handle.rule().get(version).execute();
-    rules
-        .try_collect()
-        .await
-        .map_err(netlink_error("reading rules", family))
+    netlink_dump::collect(|| {
+        handle
+            .rule()
+            .dump()
+            .match_family(address_family(family))
+            .execute()
+    })
+    .await
+    .map_err(netlink_error("reading rules", family))
 }
 
 /// A rule with further conditions is not ours, and does not cover all marked packets.
@@ -322,12 +318,12 @@ fn is_local_default(route: &RouteMessage) -> bool {
 }
 
 async fn table_routes(handle: &Handle, routing: Routing) -> Result<Vec<RouteMessage>, RouteError> {
-    let mut filter = RouteMessage::default();
-    filter.header.address_family = address_family(routing.family);
-    let routes = handle.route().get(filter).execute();
-    let in_table = routes.try_filter(|route| ready(route_table(route) == routing.table));
-    in_table
-        .try_collect()
+    let request = handle
+        .route()
+        .dump()
+        .match_family(address_family(routing.family))
+        .match_table(routing.table);
+    netlink_dump::collect(|| request.clone().execute())
         .await
         .map_err(netlink_error("reading routes", routing.family))
 }
@@ -347,10 +343,10 @@ fn rule(routing: Routing) -> RuleMessage {
 
 fn local_route(routing: Routing, interface: u32) -> RouteMessage {
     let mut message = match routing.family {
-        Family::V4 => RouteMessageBuilder::<std::net::Ipv4Addr>::new()
+        Family::V4 => RouteMessageBuilder::<std::net::Ipv4Addr>::new_static()
             .output_interface(interface)
             .build(),
-        Family::V6 => RouteMessageBuilder::<std::net::Ipv6Addr>::new()
+        Family::V6 => RouteMessageBuilder::<std::net::Ipv6Addr>::new_static()
             .output_interface(interface)
             .build(),
     };
@@ -377,19 +373,8 @@ fn rule_table(rule: &RuleMessage) -> u32 {
     explicit.unwrap_or_else(|| rule.header.table.into())
 }
 
-fn route_table(route: &RouteMessage) -> u32 {
-    let explicit = route
-        .attributes
-        .iter()
-        .find_map(|attribute| match attribute {
-            RouteAttribute::Table(table) => Some(*table),
-            _ => None,
-        });
-    explicit.unwrap_or_else(|| route.header.table.into())
-}
-
 async fn loopback_index(handle: &Handle) -> Result<u32, RouteError> {
-    let mut links = handle.link().get().match_name("lo".to_owned()).execute();
+    let mut links = handle.link().dump().match_name("lo").execute();
     let link = links
         .try_next()
         .await

@@ -157,7 +157,7 @@ impl ZdsServer {
             return;
         }
         let mut tasks = tokio::task::JoinSet::new();
-        for id in 1.. {
+        for id in 1..=u64::MAX {
             let socket = match self.listener.accept().await {
                 Ok(socket) => socket,
                 Err(error) => {

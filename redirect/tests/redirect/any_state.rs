@@ -32,7 +32,7 @@ use redirect::rules::plan::{
 use redirect::rules::probes::ProbeOptions;
 use redirect::rules::program::ProgramOutcome;
 use redirect::rules::{nftables, program};
-use rtnetlink::{Handle, IpVersion, RouteMessageBuilder};
+use rtnetlink::{Handle, RouteMessageBuilder};
 
 const CASES: u32 = 48;
 
@@ -468,16 +468,15 @@ impl RoutingLeftover {
                 return;
             }
         };
-        let mut request = handle.rule().add();
-        *request.message_mut() = rule;
+        let request = handle.rule().add(rule);
         let _ = request.execute().await;
     }
 }
 
 fn route(family: Family) -> RouteMessage {
     let mut route = match family {
-        Family::V4 => RouteMessageBuilder::<Ipv4Addr>::new().build(),
-        Family::V6 => RouteMessageBuilder::<Ipv6Addr>::new().build(),
+        Family::V4 => RouteMessageBuilder::<Ipv4Addr>::new_static().build(),
+        Family::V6 => RouteMessageBuilder::<Ipv6Addr>::new_static().build(),
     };
     route.header.table = 0;
     route
@@ -564,19 +563,21 @@ fn dump_nft(netns: &Netns) -> NftDump {
 fn dump_routing(netns: &Netns, family: Family) -> BTreeSet<String> {
     let (sender, receiver) = std::sync::mpsc::channel();
     with_netlink(netns, async move |handle| {
-        let version = match family {
-            Family::V4 => IpVersion::V4,
-            Family::V6 => IpVersion::V6,
-        };
-        let mut rules = handle.rule().get(version).execute();
+        let mut rules = handle
+            .rule()
+            .dump()
+            .match_family(address_family(family))
+            .execute();
         while let Some(mut rule) = rules.try_next().await.unwrap() {
             rule.attributes
                 .sort_by_key(|attribute| format!("{attribute:?}"));
             sender.send(format!("rule {rule:?}")).unwrap();
         }
-        let mut filter = RouteMessage::default();
-        filter.header.address_family = address_family(family);
-        let mut routes = handle.route().get(filter).execute();
+        let mut routes = handle
+            .route()
+            .dump()
+            .match_family(address_family(family))
+            .execute();
         while let Some(route) = routes.try_next().await.unwrap() {
             let ours = route
                 .attributes
@@ -607,7 +608,13 @@ fn routes_marked_locally(netns: &Netns, family: Family) -> bool {
             RouteAttribute::Destination(to),
             RouteAttribute::Mark(CONNECTION_MARK.value),
         ];
-        let found = handle.route().get(query).execute().try_next().await;
+        let found = handle
+            .route()
+            .lookup(query)
+            .unwrap()
+            .execute()
+            .try_next()
+            .await;
         let local = matches!(found, Ok(Some(route)) if route.header.kind == RouteType::Local);
         sender.send(local).unwrap();
     });

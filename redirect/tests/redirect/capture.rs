@@ -277,8 +277,8 @@ fn skipped_ports_and_sources_are_not_captured_except_for_linkerds_port() {
     };
     // The bounds differ in both bytes, so that a wrong byte order fails.
     apply(Skipped {
-        inbound_ports: [4000..=4400].into_iter().collect(),
-        outbound_ports: [8080..=8080].into_iter().collect(),
+        inbound_ports: (4000..=4400).into(),
+        outbound_ports: (8080..=8080).into(),
         ..Skipped::default()
     });
     for family in FAMILIES {

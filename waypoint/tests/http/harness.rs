@@ -506,7 +506,12 @@ pub(crate) async fn echo_request(name: &str, request: Request<Incoming>) -> Resp
     let headers: serde_json::Map<_, _> = head
         .headers
         .iter()
-        .map(|(name, value)| (name.to_string(), value.to_str().unwrap_or("?").into()))
+        .map(|(name, value)| {
+            (
+                name.to_string(),
+                String::from_utf8_lossy(value.as_bytes()).into(),
+            )
+        })
         .collect();
     let echo = serde_json::json!({
         "app": name,

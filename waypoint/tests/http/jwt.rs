@@ -17,7 +17,7 @@ async fn claims_are_authorized_by_policies_and_forwarded_as_headers() {
     let key = EncodingKey::from_ec_pem(key.serialize_pem().as_bytes()).unwrap();
     let jwk = Jwk::from_encoding_key(&key, Algorithm::ES256).unwrap();
     let token = |exp: u64| {
-        let claims = json!({"iss": "https://a", "sub": "me", "exp": exp, "role": "admin"});
+        let claims = json!({"iss": "https://a", "sub": "José", "exp": exp, "role": "admin"});
         encode(&Header::new(Algorithm::ES256), &claims, &key).unwrap()
     };
     let far_future = 4_000_000_000;
@@ -73,7 +73,7 @@ async fn claims_are_authorized_by_policies_and_forwarded_as_headers() {
     let response = env.send(vip, request_with(&token(far_future))).await;
     assert_eq!(response.status, 200, "{response:?}");
     let echo = response.echoed();
-    assert_eq!(echo["headers"]["x-user"], "me");
+    assert_eq!(echo["headers"]["x-user"], "José");
     assert!(echo["headers"].get("authorization").is_none(), "{echo}");
 
     // A request without a token passes authentication, but the policy requires a claim.
@@ -141,7 +141,7 @@ async fn a_route_can_match_on_verified_claims() {
     });
     env.state.update_settings(Some(settings.unwrap()));
     for (role, app) in [("admin", "admins"), ("guest", "everyone")] {
-        let claims = json!({"iss": "https://a", "sub": "me", "role": role});
+        let claims = json!({"iss": "https://a", "sub": "José", "role": role});
         let token = encode(&Header::new(Algorithm::ES256), &claims, &key).unwrap();
         let mut request = get("/");
         let token = format!("Bearer {token}").parse().unwrap();

@@ -122,13 +122,13 @@ pub(crate) async fn report_drain(
     let start = Instant::now();
     let mut ticker = interval(REPORT_INTERVAL);
     let mut connected = true;
-    for count in 0_u32.. {
+    for count in (0..LOG_EVERY).cycle() {
         ticker.tick().await;
         let pods = active_pods();
         let connections: usize = pods.iter().map(|(_, open)| open).sum();
         let left = limit.saturating_sub(start.elapsed());
         let memory = resident_memory();
-        if count % LOG_EVERY == 0 {
+        if count == 0 {
             info!(
                 successor = successor.pid,
                 connections,

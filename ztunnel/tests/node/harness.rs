@@ -910,14 +910,14 @@ async fn set_up(links: &rtnetlink::Handle, name: &str, addresses: &[Ipv4Addr], p
     for address in addresses {
         links
             .address()
-            .add(index, IpAddr::V4(*address), prefix)
+            .add_ip(index, IpAddr::V4(*address), prefix)
             .execute()
             .await
             .unwrap();
     }
     links
         .link()
-        .set(LinkUnspec::new_with_index(index).up().build())
+        .set(LinkUnspec::new_with_ifindex(index).up().build())
         .execute()
         .await
         .unwrap();

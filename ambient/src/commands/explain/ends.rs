@@ -227,7 +227,7 @@ impl Target {
             .map_err(|_| "method: must be an HTTP method, such as GET")?;
         let headers = header.iter().map(|line| {
             let (name, value) = line.split_once(':')?;
-            HeaderValue::try_from(value.trim()).ok()?;
+            HeaderValue::from_bytes(value.trim().as_bytes()).ok()?;
             Some((
                 name.trim().parse::<HeaderName>().ok()?.to_string(),
                 value.trim().to_owned(),

@@ -11,15 +11,19 @@ use crate::kubernetes::LabelSelector;
 
 resource!(
     /// A port of the selected workloads, to which policies attach.
-    LinkerdServer, ServerSpec
+    LinkerdServer,
+    ServerSpec
 );
 resource!(
     /// Admits the clients that pass all of its authentications.
-    LinkerdAuthorizationPolicy, AuthorizationPolicySpec
+    LinkerdAuthorizationPolicy,
+    AuthorizationPolicySpec
 );
 resource!(
     /// Like the Gateway API's, but a parent's group defaults to `policy.linkerd.io`.
-    LinkerdHTTPRoute, HTTPRouteSpec, RouteStatus
+    LinkerdHTTPRoute,
+    HTTPRouteSpec,
+    RouteStatus
 );
 resource!(MeshTLSAuthentication, MeshTLSAuthenticationSpec);
 resource!(NetworkAuthentication, NetworkAuthenticationSpec);

@@ -44,6 +44,12 @@ impl PortSet {
     }
 }
 
+impl From<RangeInclusive<u16>> for PortSet {
+    fn from(range: RangeInclusive<u16>) -> Self {
+        Self(Vec::from_iter(std::iter::once(range)))
+    }
+}
+
 impl FromIterator<RangeInclusive<u16>> for PortSet {
     fn from_iter<I: IntoIterator<Item = RangeInclusive<u16>>>(ranges: I) -> Self {
         let mut ranges: Vec<_> = ranges.into_iter().collect();

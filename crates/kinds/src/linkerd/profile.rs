@@ -8,7 +8,8 @@ use super::resource;
 
 resource!(
     /// The routes of the service whose host name is the object's name.
-    ServiceProfile, ServiceProfileSpec
+    ServiceProfile,
+    ServiceProfileSpec
 );
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -44,7 +44,9 @@ fn containers(pod: &Pod) -> impl Iterator<Item = &Container> {
 
 resource!(
     /// A machine outside the cluster that runs a Linkerd proxy.
-    ExternalWorkload, ExternalWorkloadSpec, ExternalWorkloadStatus
+    ExternalWorkload,
+    ExternalWorkloadSpec,
+    ExternalWorkloadStatus
 );
 
 #[derive(Clone, Debug, Default, PartialEq, Serialize, Deserialize)]

@@ -94,7 +94,7 @@ pub(super) struct ExtraHeaders {
 impl ExtraHeaders {
     /// Sets the `x-culvert-policy` header.
     pub(super) fn set_policy(&mut self, reason: &str) {
-        self.policy = HeaderValue::from_str(reason).ok();
+        self.policy = HeaderValue::from_bytes(reason.as_bytes()).ok();
     }
 
     /// Adds the CORS headers to a local reply, unless it has them.

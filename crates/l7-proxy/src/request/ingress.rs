@@ -150,7 +150,7 @@ fn https_redirect(uri: &NormalizedUri) -> Result<LocalReply, LocalReply> {
     let host = split_host(&uri.authority).map_or("", |(host, _)| host);
     let target = uri.path_and_query()?;
     let target = if target == "*" { "/" } else { target.as_str() };
-    let location = HeaderValue::try_from(format!("https://{host}{target}"));
+    let location = HeaderValue::try_from(format!("https://{host}{target}").into_bytes());
     let location = location.map_err(|_| LocalReply::malformed("the path is invalid"))?;
     let headers = HeaderMap::from_iter([(header::LOCATION, location)]);
     Ok(LocalReply::success(

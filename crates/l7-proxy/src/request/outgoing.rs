@@ -72,7 +72,7 @@ impl RequestContext<'_> {
         self.record.propagate(headers);
         if self.downstream.outside().is_some()
             && forward.is_some_and(|forward| forward.path_and_query.is_some())
-            && let Ok(original) = HeaderValue::from_str(uri.path_and_query()?.as_str())
+            && let Ok(original) = HeaderValue::from_bytes(uri.path_and_query()?.as_str().as_bytes())
         {
             headers.insert(ORIGINAL_PATH, original);
         }
@@ -184,7 +184,7 @@ pub(super) fn remove_client(headers: &mut HeaderMap, client: std::net::IpAddr) {
     };
     let (earlier, last) = list.rsplit_once(", ").unwrap_or(("", list));
     if last.parse() == Ok(client) {
-        match HeaderValue::from_str(earlier) {
+        match HeaderValue::from_bytes(earlier.as_bytes()) {
             Ok(earlier) if !earlier.is_empty() => headers.insert(FORWARDED_FOR, earlier),
             _ => headers.remove(FORWARDED_FOR),
         };

@@ -191,12 +191,12 @@ fn request_head(downstream: &DownstreamConnection, request: &mut FilterRequest<'
     let host = host.filter(|host| host.as_bytes() == uri.authority.as_bytes());
     let host = host.cloned().or_else(|| uri.authority.parse().ok());
     let path = match &uri.query {
-        Some(query) => HeaderValue::try_from(format!("{}?{query}", uri.path)),
-        None => HeaderValue::from_str(&uri.path),
+        Some(query) => HeaderValue::try_from(format!("{}?{query}", uri.path).into_bytes()),
+        None => HeaderValue::from_bytes(uri.path.as_bytes()),
     };
     let method = match *method {
         Method::GET => Ok(HeaderValue::from_static("GET")),
-        _ => HeaderValue::from_str(method.as_str()),
+        _ => HeaderValue::from_bytes(method.as_str().as_bytes()),
     };
     let mut head = Head::new(std::mem::take(&mut request.head.headers));
     head.set_pseudo(Pseudo::Authority, host);

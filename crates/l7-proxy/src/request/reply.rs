@@ -177,7 +177,7 @@ impl LocalReply {
     pub(crate) fn unauthorized(error: JwtError, realm: &str) -> Self {
         let mut headers = HeaderMap::new();
         let challenge = format!("Bearer realm=\"{realm}\", error=\"invalid_token\"");
-        if let Ok(challenge) = HeaderValue::from_str(&challenge) {
+        if let Ok(challenge) = HeaderValue::from_bytes(challenge.as_bytes()) {
             headers.insert(header::WWW_AUTHENTICATE, challenge);
         }
         let failure = Failure::Jwt(error);
@@ -295,9 +295,10 @@ impl LocalReply {
                 Some(text) if !text.is_empty() => String::from_utf8_lossy(text.trim_ascii_end()),
                 _ => flag_description(flag).into(),
             };
-            if let Ok(message) = HeaderValue::from_str(&sanitize_grpc_message(
-                message.get(..MAX_GRPC_MESSAGE_BYTES).unwrap_or(&message),
-            )) {
+            if let Ok(message) = HeaderValue::from_bytes(
+                sanitize_grpc_message(message.get(..MAX_GRPC_MESSAGE_BYTES).unwrap_or(&message))
+                    .as_bytes(),
+            ) {
                 headers.insert(GRPC_MESSAGE, message);
             }
             record.record_response(StatusCode::OK, response.headers());

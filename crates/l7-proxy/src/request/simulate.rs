@@ -28,7 +28,7 @@ pub(crate) async fn simulate(
     } = &simulation.payload;
     let mut request = Request::builder().method(method.as_str()).uri(path);
     for (name, value) in headers {
-        request = request.header(name, value);
+        request = request.header(name, value.as_bytes());
     }
     let request = request
         .body(Source::Right(body::empty()))

@@ -80,7 +80,7 @@ impl NormalizedUri {
         forward: Option<&ForwardAction<'_>>,
     ) -> Result<(HeaderValue, PathAndQuery), LocalReply> {
         let host = forward.and_then(ForwardAction::host).cloned();
-        let host = host.map_or_else(|| HeaderValue::from_str(&self.authority), Ok);
+        let host = host.map_or_else(|| HeaderValue::from_bytes(self.authority.as_bytes()), Ok);
         let host = host.map_err(|_| LocalReply::malformed("the request's host is invalid"))?;
         let path = forward.and_then(|forward| forward.path_and_query.clone());
         Ok((host, path.map_or_else(|| self.path_and_query(), Ok)?))

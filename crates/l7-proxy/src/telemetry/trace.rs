@@ -247,7 +247,7 @@ mod tests {
         let header = |(name, value): &(&'static str, &str)| {
             (
                 HeaderName::from_static(name),
-                HeaderValue::from_str(value).unwrap(),
+                HeaderValue::from_bytes(value.as_bytes()).unwrap(),
             )
         };
         pairs.iter().map(header).collect()
@@ -339,7 +339,10 @@ mod tests {
         }
         let twice = headers(&[("traceparent", w3c), ("traceparent", w3c)]);
         let mut both = twice.clone();
-        both.append("traceparent", HeaderValue::from_str(w3c).unwrap());
+        both.append(
+            "traceparent",
+            HeaderValue::from_bytes(w3c.as_bytes()).unwrap(),
+        );
         assert_eq!(TraceContext::extract(&both), None);
         for text in [
             "1",

@@ -119,7 +119,7 @@ impl Certificate {
                 false => format!("{key}={value}"),
             });
         }
-        HeaderValue::try_from(fields.join(";")).ok()
+        HeaderValue::try_from(fields.join(";").into_bytes()).ok()
     }
 
     fn pem(&self) -> String {

@@ -242,7 +242,7 @@ impl JwtRule {
     ) -> Result<(), JwtError> {
         if let Some(name) = &self.payload_header
             && let Some(payload) = jwt.token.split('.').nth(1)
-            && let Ok(value) = HeaderValue::from_str(payload)
+            && let Ok(value) = HeaderValue::from_bytes(payload.as_bytes())
         {
             headers.insert(name, value);
         }
@@ -260,7 +260,7 @@ impl JwtRule {
                 None | Some(Value::Null) => continue,
             };
             budget.charge(text.len().max(MIN_HEADER_COST))?;
-            if let Ok(value) = HeaderValue::from_str(&text) {
+            if let Ok(value) = HeaderValue::from_bytes(text.as_bytes()) {
                 headers.insert(name, value);
             }
         }

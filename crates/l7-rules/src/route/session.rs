@@ -184,7 +184,7 @@ impl Session {
                 (header::SET_COOKIE, cookie)
             }
         };
-        if let Ok(value) = HeaderValue::try_from(value) {
+        if let Ok(value) = HeaderValue::try_from(value.into_bytes()) {
             match self.carrier {
                 Carrier::Header(_) => drop(headers.insert(name, value)),
                 Carrier::Cookie { .. } => drop(headers.try_append(name, value)),

@@ -105,7 +105,7 @@ impl HashSource {
             .map(|age| format!("; Max-Age={}", age.as_secs()));
         let age = age.unwrap_or_default();
         let cookie = format!("{name}={value}; Path={path}{age}; HttpOnly");
-        let cookie = HeaderValue::try_from(cookie).ok()?;
+        let cookie = HeaderValue::try_from(cookie.into_bytes()).ok()?;
         Some((Key::new(value.as_bytes()), cookie))
     }
 }
@@ -144,7 +144,7 @@ mod tests {
             .iter()
             .map(|(name, value)| {
                 let name: HeaderName = name.parse().unwrap();
-                (name, HeaderValue::from_str(value).unwrap())
+                (name, HeaderValue::from_bytes(value.as_bytes()).unwrap())
             })
             .collect();
         let input = HashInput {

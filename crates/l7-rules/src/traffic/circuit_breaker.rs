@@ -69,7 +69,7 @@ impl CircuitBreaker {
     pub fn acquire_if(&self, kind: BreakerResource, allow: impl Fn(u32) -> bool) -> bool {
         let increment = |count| allow(count).then(|| count + 1);
         self.counts[kind as usize]
-            .fetch_update(Ordering::AcqRel, Ordering::Acquire, increment)
+            .try_update(Ordering::AcqRel, Ordering::Acquire, increment)
             .is_ok()
     }
 

@@ -26,7 +26,7 @@ impl GaugeCell {
     fn update(&self, change: impl Fn(f64) -> f64) {
         let _ = self
             .0
-            .fetch_update(Ordering::Relaxed, Ordering::Relaxed, |bits| {
+            .try_update(Ordering::Relaxed, Ordering::Relaxed, |bits| {
                 Some(change(f64::from_bits(bits)).to_bits())
             });
     }

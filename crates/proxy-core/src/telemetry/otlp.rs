@@ -107,7 +107,7 @@ impl Client {
 
         // The control plane has refused invalid ones.
         let headers = collector.headers.iter().filter_map(|header| {
-            let mut value = HeaderValue::try_from(&header.value).ok()?;
+            let mut value = HeaderValue::from_bytes(header.value.as_bytes()).ok()?;
             value.set_sensitive(true);
             Some((HeaderName::try_from(&header.name).ok()?, value))
         });

@@ -55,7 +55,7 @@ impl Device {
         with_netlink(netns, async move |link| {
             // One segment per packet, or the kernel would hand over TCP's unsegmented buffers.
             let pair =
-                LinkVeth::new(DEVICE, FAR_END).append_extra_attribute(LinkAttribute::GsoMaxSegs(1));
+                LinkVeth::new(DEVICE, FAR_END).append_attribute(LinkAttribute::GsoMaxSegs(1));
             link.link()
                 .add(pair.build())
                 .execute()
@@ -65,10 +65,10 @@ impl Device {
                 link_index(&link, DEVICE).await?,
                 link_index(&link, FAR_END).await?,
             );
-            set_link(&link, LinkUnspec::new_with_index(far).setns_by_fd(target)).await?;
+            set_link(&link, LinkUnspec::new_with_ifindex(far).setns_by_fd(target)).await?;
             set_link(
                 &link,
-                LinkUnspec::new_with_index(near)
+                LinkUnspec::new_with_ifindex(near)
                     .address(MAC.to_vec())
                     .arp(false),
             )
@@ -76,7 +76,11 @@ impl Device {
         })?;
         with_netlink(&far, async |link| {
             let device = link_index(&link, FAR_END).await?;
-            set_link(&link, LinkUnspec::new_with_index(device).mtu(MAX_MTU).up()).await
+            set_link(
+                &link,
+                LinkUnspec::new_with_ifindex(device).mtu(MAX_MTU).up(),
+            )
+            .await
         })?;
         let file = in_namespace(&far, || {
             let mut devices =
@@ -138,7 +142,7 @@ impl Drop for Device {
         let _removed_later = with_netlink(far, async |link| {
             Ok(link
                 .link()
-                .del(link_index(&link, FAR_END).await?)
+                .del_ifindex(link_index(&link, FAR_END).await?)
                 .execute()
                 .await?)
         });

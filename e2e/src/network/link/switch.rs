@@ -195,7 +195,7 @@ impl LinkEnd {
     fn configure(&self, mtu: u32) -> Result<()> {
         with_netlink(&self.netns, async move |link| {
             let device = link_index(&link, DEVICE).await?;
-            let settings = LinkUnspec::new_with_index(device)
+            let settings = LinkUnspec::new_with_ifindex(device)
                 .mtu(mtu)
                 .txqueuelen(TX_QUEUE_LEN)
                 .up();
@@ -270,11 +270,11 @@ async fn add_route(
     to: IpPair,
     prefix_len: PrefixLen,
 ) -> Result<()> {
-    let v4 = RouteMessageBuilder::<Ipv4Addr>::new()
+    let v4 = RouteMessageBuilder::<Ipv4Addr>::new_static()
         .destination_prefix(to.v4, prefix_len.v4)
         .pref_source(source.v4)
         .output_interface(device);
-    let v6 = RouteMessageBuilder::<Ipv6Addr>::new()
+    let v6 = RouteMessageBuilder::<Ipv6Addr>::new_static()
         .destination_prefix(to.v6, prefix_len.v6)
         .pref_source(source.v6)
         .output_interface(device);

@@ -37,7 +37,7 @@ const PROBE_TIMEOUT: Duration = Duration::from_secs(60);
 pub async fn run(args: &MisroutedArgs) -> Result<MisroutedReport> {
     let (connection, link, _) = rtnetlink::new_connection().context("netlink")?;
     tokio::spawn(connection);
-    let route = RouteMessageBuilder::<Ipv4Addr>::new()
+    let route = RouteMessageBuilder::<Ipv4Addr>::new_static()
         .destination_prefix(*args.to.ip(), 32)
         .gateway(args.pod)
         .build();

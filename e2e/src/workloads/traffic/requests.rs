@@ -277,7 +277,7 @@ impl Connections {
 fn request(target: SocketAddr, path: &'static str) -> Request<FullBody> {
     let mut request = Request::new(Full::default());
     *request.uri_mut() = http::Uri::from_static(path);
-    let host = HeaderValue::from_str(&target.to_string());
+    let host = HeaderValue::from_bytes(target.to_string().as_bytes());
     request.headers_mut().insert(
         HOST,
         host.expect("a socket address is a valid header value"),

@@ -85,7 +85,7 @@ impl NetnsPair {
                 .await
                 .unwrap();
             let peer = index(&handle, "eth0").await;
-            let moved = LinkUnspec::new_with_index(peer)
+            let moved = LinkUnspec::new_with_ifindex(peer)
                 .setns_by_fd(pod_fd.as_raw_fd())
                 .build();
             handle.link().set(moved).execute().await.unwrap();
@@ -95,8 +95,12 @@ impl NetnsPair {
             configure_link(&handle, "eth0", pod_ip).await;
             for family in FAMILIES {
                 let route = match node_ip(family) {
-                    IpAddr::V4(via) => RouteMessageBuilder::<Ipv4Addr>::new().gateway(via).build(),
-                    IpAddr::V6(via) => RouteMessageBuilder::<Ipv6Addr>::new().gateway(via).build(),
+                    IpAddr::V4(via) => RouteMessageBuilder::<Ipv4Addr>::new_static()
+                        .gateway(via)
+                        .build(),
+                    IpAddr::V6(via) => RouteMessageBuilder::<Ipv6Addr>::new_static()
+                        .gateway(via)
+                        .build(),
                 };
                 handle.route().add(route).execute().await.unwrap();
             }
@@ -124,7 +128,7 @@ async fn configure_link(handle: &Handle, interface: &str, ip: fn(Family) -> IpAd
         };
         add_address(handle, interface, ip(family), prefix).await;
     }
-    let up = LinkUnspec::new_with_index(index(handle, interface).await)
+    let up = LinkUnspec::new_with_ifindex(index(handle, interface).await)
         .up()
         .build();
     handle.link().set(up).execute().await.unwrap();
@@ -133,19 +137,19 @@ async fn configure_link(handle: &Handle, interface: &str, ip: fn(Family) -> IpAd
 async fn add_address(handle: &Handle, interface: &str, address: IpAddr, prefix: u8) {
     let mut request = handle
         .address()
-        .add(index(handle, interface).await, address, prefix);
+        .add_ip(index(handle, interface).await, address, prefix);
     if address.is_ipv6() {
         // Duplicate address detection takes a second.
         request
             .message_mut()
             .attributes
-            .push(AddressAttribute::Flags(AddressFlags::Nodad));
+            .push(AddressAttribute::Flags(AddressFlags::NoDad));
     }
     request.execute().await.unwrap();
 }
 
 async fn index(handle: &Handle, name: &str) -> u32 {
-    let mut links = handle.link().get().match_name(name.to_owned()).execute();
+    let mut links = handle.link().dump().match_name(name).execute();
     futures_util::TryStreamExt::try_next(&mut links)
         .await
         .unwrap()

@@ -126,7 +126,7 @@ fn add_server_address(netns: &Netns) {
             let loopback = nix::net::if_::if_nametoindex(c"lo").unwrap();
             links
                 .address()
-                .add(loopback, SERVER.into(), 32)
+                .add_ip(loopback, SERVER.into(), 32)
                 .execute()
                 .await
                 .unwrap();

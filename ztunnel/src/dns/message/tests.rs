@@ -92,7 +92,7 @@ fn invalid_queries_get_the_matching_error_and_rcode() {
     let format_error = Some(Rcode::FORMAT_ERROR);
     let not_implemented = Some(Rcode::NOT_IMPLEMENTED);
     check(&|m| m.truncate(11), QueryError::TooShort(11), None);
-    check(&|m| m.truncate(0), QueryError::TooShort(0), None);
+    check(&|m| m.clear(), QueryError::TooShort(0), None);
     check(
         &|m| m.resize(MAX_QUERY_SIZE + 1, 0),
         QueryError::TooLong,

@@ -156,6 +156,10 @@ impl<'a> ConnectAttempts<'a> {
     }
 
     /// Makes one attempt. On failure, also returns the next hop and the retry reason if a retry is possible.
+    #[expect(
+        clippy::result_large_err,
+        reason = "the only caller takes the next hop out at once"
+    )]
     async fn attempt(
         &mut self,
         hop: &Hop,

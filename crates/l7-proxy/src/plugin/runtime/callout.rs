@@ -229,7 +229,7 @@ fn request(
 
 /// The host in a cluster's name.
 fn default_authority(cluster: &str) -> Option<HeaderValue> {
-    HeaderValue::from_str(cluster.rsplit('|').next()?).ok()
+    HeaderValue::from_bytes(cluster.rsplit('|').next()?.as_bytes()).ok()
 }
 
 fn http_request(call: &HttpCall<'_>) -> Option<Request<AnyBody>> {

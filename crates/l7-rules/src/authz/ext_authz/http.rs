@@ -66,7 +66,10 @@ impl HeaderNameMatcher {
 impl HttpCheckConfig {
     pub(super) fn compile(http: &wire::HttpAuthorizer) -> Result<Self, String> {
         let additional = http.added_headers.iter().map(|added| {
-            let (name, value) = (added.name.parse::<HeaderName>(), added.value.parse());
+            let (name, value) = (
+                added.name.parse::<HeaderName>(),
+                HeaderValue::from_bytes(added.value.as_bytes()),
+            );
             match (name, value) {
                 (Ok(name), Ok(value)) => Ok(match &*added.format {
                     "" => (name, AddedValue::Fixed(value)),
@@ -109,7 +112,7 @@ impl HttpCheckConfig {
     pub(super) fn encode(&self, input: &CheckInput<'_>) -> Result<CheckCall, CheckError> {
         let path = format!("{}{}", self.path_prefix, input.path_and_query);
         let path = PathAndQuery::try_from(path).map_err(|_| CheckError::Encode("invalid path"))?;
-        let host = HeaderValue::from_str(input.authority);
+        let host = HeaderValue::from_bytes(input.authority.as_bytes());
         let host = host.map_err(|_| CheckError::Encode("invalid host"))?;
         let mut headers = HeaderMap::new();
         for (name, value) in &input.head.headers {

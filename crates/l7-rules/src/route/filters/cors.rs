@@ -222,7 +222,7 @@ impl AllowList {
         }
         let joined = list.join(if dialect == Dialect::Istio { "," } else { ", " });
         let invalid = |_| CorsError::Token(field, joined.clone());
-        let value = HeaderValue::from_str(&joined).map_err(invalid)?;
+        let value = HeaderValue::from_bytes(joined.as_bytes()).map_err(invalid)?;
         Ok(Self::List((!list.is_empty()).then_some(value)))
     }
 

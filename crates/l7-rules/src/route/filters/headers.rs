@@ -149,7 +149,7 @@ fn parse_headers(
         if !seen.insert(name.clone()) {
             return Err(HeaderEditError::Conflict(name));
         }
-        let value = HeaderValue::from_str(header.value.trim());
+        let value = HeaderValue::from_bytes(header.value.trim().as_bytes());
         let value = value.map_err(|_| HeaderEditError::Value(name.clone()))?;
         values.push((name, value));
     }
@@ -302,6 +302,15 @@ mod tests {
             ],
             &[("x-lower-set", "s"), ("x-mixed-add", "o,a")],
         );
+    }
+
+    #[test]
+    fn a_value_may_be_utf8() {
+        let mut headers = HeaderMap::new();
+        compile(&["set x-city: Zürich"])
+            .unwrap()
+            .apply(&mut headers);
+        assert_eq!(headers["x-city"].as_bytes(), "Zürich".as_bytes());
     }
 
     #[test]

@@ -227,7 +227,7 @@ impl Redirect {
                 push_query(&mut url, request.query);
             }
         }
-        HeaderValue::try_from(url).map_err(|_| RouteError::BadRewrite)
+        HeaderValue::try_from(url.into_bytes()).map_err(|_| RouteError::BadRewrite)
     }
 }
 
@@ -238,7 +238,8 @@ impl Rewrite {
     ) -> Result<Self, LocationError> {
         let authority = Some(rewrite.hostname.as_str()).filter(|text| !text.is_empty());
         let host = authority.map(|text| {
-            let value = split_host(text).and_then(|_| HeaderValue::from_str(text).ok());
+            let value =
+                split_host(text).and_then(|_| HeaderValue::from_bytes(text.as_bytes()).ok());
             value.ok_or_else(|| LocationError::Host(text.to_owned()))
         });
         let compile_path = |path| PathChange::compile(path, dialect);

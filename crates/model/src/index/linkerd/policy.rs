@@ -405,7 +405,7 @@ impl Derivation for SharedPolicy {
             )
         } else {
             // A long list of ports may be what does not fit.
-            let all = PortSet::from_iter([1..=u16::MAX]);
+            let all = PortSet::from(1..=u16::MAX);
             let is_short = port_bytes(&policy.ports, 2) <= FREE_BYTES;
             let ports = if is_short { &policy.ports } else { &all };
             translator.authorization(name, ports, &resources.policy(&DENY), &[])

@@ -246,7 +246,7 @@ impl Derivation for EndpointExport {
             Kind::Pod => {
                 let pod = state.workloads.pods.get(name)?;
                 let workload = pod_workload(state, name, pod);
-                let labels = Some(&*pod.labels).filter(|_| !pod.awaits_addresses);
+                let labels = (!pod.awaits_addresses).then_some(&*pod.labels);
                 let of_entries = labels.map(|labels| {
                     entry_memberships(state, name, labels, |own| ports::entry_at_pod(own, pod))
                 });

@@ -135,7 +135,10 @@ fn added_headers(
     };
     let header = |(name, value): (String, Value)| {
         let value = value.as_str().unwrap_or_default();
-        let (Ok(header), Ok(_)) = (name.parse::<HeaderName>(), value.parse::<HeaderValue>()) else {
+        let (Ok(header), Ok(_)) = (
+            name.parse::<HeaderName>(),
+            HeaderValue::from_bytes(value.as_bytes()),
+        ) else {
             return Err(format!("{FIELD}[{name:?}] is not a valid header"));
         };
 
