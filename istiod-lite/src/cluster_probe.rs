@@ -183,7 +183,10 @@ mod tests {
             parameters.serial_number = Some(serial.into());
             parameters.self_signed(key).unwrap().pem()
         };
-        let (key, other_key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
+        let (key, other_key) = (
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        );
         let roots = describe_roots(&[root(&key, 1), root(&key, 2), root(&other_key, 1)].join("\n"));
         let [first, reissued, unrelated] = &roots[..] else {
             panic!("{roots:?}");

@@ -297,7 +297,7 @@ mod tests {
 
     /// A server config with a certificate for `localhost`, and a client that trusts it.
     fn tls_pair() -> (Arc<ServerConfig>, TlsConnector) {
-        let key = rcgen::KeyPair::generate().unwrap();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let certificate = rcgen::CertificateParams::new(["localhost".to_owned()])
             .unwrap()
             .self_signed(&key)

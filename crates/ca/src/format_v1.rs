@@ -51,7 +51,7 @@ pub(super) fn open(material: &CaMaterial) -> Ca {
 /// The CA issues a certificate that a proxy accepts, followed by `chain`: the intermediates, then the root bundle.
 pub(super) fn assert_signs(ca: &Ca, chain: &[&str]) {
     let identity: SpiffeId = "spiffe://cluster.local/ns/shop/sa/web".parse().unwrap();
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let request = CertificateParams::default().serialize_request(&key);
     let request = request.unwrap().pem().unwrap();
     let issued = ca.sign(&request, &identity, 0, now()).unwrap();

@@ -157,7 +157,9 @@ mod tests {
         load(&revocations, Some(crl.as_bytes()));
         let valid = revocations.pem();
 
-        let key = rcgen::KeyPair::generate().unwrap().serialize_pem();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+            .unwrap()
+            .serialize_pem();
         let many = crl.repeat(1 + MAX_PEM_BYTES / crl.len());
         let huge = " ".repeat(2 << 20);
         for invalid in ["text", &crl[..crl.len() / 2], &key, &many, &huge] {
@@ -184,7 +186,9 @@ mod tests {
     #[test]
     fn only_the_lists_are_distributed_and_always_as_pem() {
         let crl = crl();
-        let key = rcgen::KeyPair::generate().unwrap().serialize_pem();
+        let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+            .unwrap()
+            .serialize_pem();
         let der = pem::parse(&crl).unwrap().into_contents();
         for stored in [(key + &crl).into_bytes(), der] {
             let revocations = Revocations::default();

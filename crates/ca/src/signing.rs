@@ -418,7 +418,9 @@ impl Ca {
         }
         let signing_error = |error: rcgen::Error| SignError::Signing(error.to_string());
         let names = serving_names(names)?;
-        let key = Zeroizing::new(KeyPair::generate().map_err(signing_error)?);
+        let key = Zeroizing::new(
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).map_err(signing_error)?,
+        );
         let usages = vec![ExtendedKeyUsagePurpose::ServerAuth];
         let leaf = self.issue(&*key, names, usages, Validity::of(SERVING_TTL), now)?;
         let mut chain = vec![leaf];

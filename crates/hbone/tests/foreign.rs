@@ -44,7 +44,7 @@ impl Fixture {
         let write = |name: &str, text: &str| std::fs::write(files.path().join(name), text).unwrap();
         write("root.pem", mesh.ca.root_pem());
         for account in ["client", "server"] {
-            let key = rcgen::KeyPair::generate().unwrap();
+            let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
             let validity = Validity::lasting(Duration::from_secs(3600));
             let leaf = mesh.ca.sign(&key, vec![uri(&id(account))], validity);
             write(&format!("{account}.pem"), &(leaf + &key.serialize_pem()));

@@ -64,7 +64,7 @@ pub struct TestCa {
 impl TestCa {
     /// A fresh root with this common name.
     pub fn new(name: &str) -> Self {
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let params = ca_params(name);
         let root_pem = params.self_signed(&key).expect("a root").pem();
         Self {
@@ -78,7 +78,7 @@ impl TestCa {
 
     /// A fresh intermediate with this common name, signed by this CA.
     pub fn intermediate(&self, name: &str) -> Self {
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let params = ca_params(name);
         let certificate = params.signed_by(&key, &self.issuer);
         let pem = certificate.expect("an intermediate").pem();
@@ -128,7 +128,7 @@ impl TestCa {
 
     /// The chain and the key of a sidecar, in PEM.
     pub fn sidecar_pem(&self, id: &SpiffeId, domain: &LinkerdDomain) -> (String, String) {
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let validity = Validity::lasting(Duration::from_secs(3600));
         let leaf = self.sign(&key, vec![linkerd_name(id, domain)], validity);
         (leaf + &self.intermediates.concat(), key.serialize_pem())
@@ -243,7 +243,7 @@ impl TestCa {
 
     /// A TLS server configuration for a control plane with this DNS name (no client certificates, h2).
     pub fn serving_config(&self, dns_name: &str) -> Arc<ServerConfig> {
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         let name = SanType::DnsName(dns_name.try_into().expect("a DNS name"));
         let leaf = self.sign(
             &key,

@@ -99,7 +99,7 @@ mod tests {
     fn svid(id: &str) -> Svid {
         let mut params = CertificateParams::default();
         params.subject_alt_names = vec![SanType::URI(id.try_into().unwrap())];
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         Svid {
             chain: params.self_signed(&key).unwrap().der().to_vec(),
             key: key.serialize_der().into(),

@@ -37,7 +37,8 @@ pub(super) fn params(name: &str, lifetime: Duration) -> CertificateParams {
 
 impl Ca {
     pub fn new(name: &str) -> Result<Self> {
-        let key = KeyPair::generate().context("cannot generate the root key")?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+            .context("cannot generate the root key")?;
         Self::from_key(name, &key, DEFAULT_LIFETIME)
     }
 
@@ -50,7 +51,8 @@ impl Ca {
     fn from_key(name: &str, root_key: &KeyPair, lifetime: Duration) -> Result<Self> {
         let root = params(name, lifetime);
         let issuer = Issuer::from_params(&root, root_key);
-        let key = KeyPair::generate().context("cannot generate the intermediate key")?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+            .context("cannot generate the intermediate key")?;
         let intermediate = params(&format!("{name}, intermediate"), lifetime);
         let signed = intermediate.signed_by(&key, &issuer);
         Ok(Self {

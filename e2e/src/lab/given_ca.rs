@@ -91,7 +91,7 @@ mod tests {
         let dir = tempfile::tempdir().unwrap();
         let ca = Ca::new("given").unwrap();
         ca.write_to(dir.path(), &[&ca.root]).unwrap();
-        let other = rcgen::KeyPair::generate().unwrap();
+        let other = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         std::fs::write(dir.path().join("ca-key.pem"), other.serialize_pem()).unwrap();
 
         let error = GivenCa::read(dir.path()).err().unwrap().to_string();

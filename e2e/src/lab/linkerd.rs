@@ -37,7 +37,9 @@ pub(super) struct Installation {
 
 impl Installation {
     pub(super) fn generate() -> Result<Self> {
-        let key = || KeyPair::generate().context("cannot generate a key");
+        let key = || {
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).context("cannot generate a key")
+        };
         let anchor_key = key()?;
         let anchor = ca::params("root.linkerd.cluster.local", ca::DEFAULT_LIFETIME);
         let mut issuer = ca::params("identity.linkerd.cluster.local", ca::DEFAULT_LIFETIME);

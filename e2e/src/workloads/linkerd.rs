@@ -79,7 +79,8 @@ impl SidecarCommand {
 
 /// A new P-256 key, and a CSR in DER for a Linkerd identity.
 pub fn key_and_csr(name: &str) -> Result<(KeyPair, Vec<u8>)> {
-    let key = KeyPair::generate().context("cannot generate a key")?;
+    let key =
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).context("cannot generate a key")?;
     let mut params = CertificateParams::new([name.to_owned()]).context("the identity's name")?;
     params.distinguished_name = DistinguishedName::new();
     params.distinguished_name.push(DnType::CommonName, name);

@@ -491,7 +491,7 @@ fn gets_no_other_identity(machine: &mut Machine) -> Result<()> {
     machine.start("PROV_CERT=./nowhere")?;
     wait_for_refusal("token: expired")?;
 
-    let key = rcgen::KeyPair::generate()?;
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let mut params = rcgen::CertificateParams::default();
     params.subject_alt_names = vec![rcgen::SanType::URI(IDENTITY.try_into()?)];
     let foreign = machine.directory.join("self-signed");

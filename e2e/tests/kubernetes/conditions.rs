@@ -109,7 +109,7 @@ async fn backend_tls_policy_status_tracks_its_ca_config_map() -> Result<()> {
             "data": {"ca.crt": pem},
         })
     };
-    let key = rcgen::KeyPair::generate()?;
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
     let mut params = rcgen::CertificateParams::default();
     params.is_ca = rcgen::IsCa::Ca(rcgen::BasicConstraints::Unconstrained);
     let pem = params.self_signed(&key)?.pem();

@@ -140,7 +140,7 @@ pub(super) fn fixture() -> Fixture {
 }
 
 fn new_key() -> Result<EncodingKey> {
-    let pem = rcgen::KeyPair::generate()?.serialize_pem();
+    let pem = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?.serialize_pem();
     Ok(EncodingKey::from_ec_pem(pem.as_bytes())?)
 }
 

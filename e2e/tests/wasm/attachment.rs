@@ -14,7 +14,11 @@ const ISSUER: &str = "https://issuer.example";
 
 /// Allows only requests with a valid token or with `x-allowed: yes`. Returns such a token.
 fn protect(target: &Target, name: &str) -> Result<String> {
-    let key = EncodingKey::from_ec_pem(rcgen::KeyPair::generate()?.serialize_pem().as_bytes())?;
+    let key = EncodingKey::from_ec_pem(
+        rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?
+            .serialize_pem()
+            .as_bytes(),
+    )?;
     let keys = vec![Jwk::from_encoding_key(&key, Algorithm::ES256)?];
     let rule = json!({"issuer": ISSUER, "jwks": serde_json::to_string(&JwkSet { keys })?});
     target.attach(

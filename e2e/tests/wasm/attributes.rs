@@ -40,7 +40,11 @@ struct Issuer {
 
 impl Issuer {
     fn new() -> Result<Self> {
-        let key = EncodingKey::from_ec_pem(rcgen::KeyPair::generate()?.serialize_pem().as_bytes())?;
+        let key = EncodingKey::from_ec_pem(
+            rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?
+                .serialize_pem()
+                .as_bytes(),
+        )?;
         let keys = vec![Jwk::from_encoding_key(&key, Algorithm::ES256)?];
         let claims =
             json!({"iss": "issuer", "sub": "shop", "groups": ["a", "b"], "exp": 1_u64 << 32});

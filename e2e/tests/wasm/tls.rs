@@ -26,7 +26,11 @@ pub(crate) const PORT: u16 = 7443;
 pub(crate) static CA: LazyLock<CertifiedIssuer<'static, KeyPair>> = LazyLock::new(|| {
     let mut params = CertificateParams::default();
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
+    CertifiedIssuer::self_signed(
+        params,
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+    )
+    .unwrap()
 });
 pub(crate) static CLIENT: LazyLock<Leaf> = LazyLock::new(|| Leaf::new("client"));
 pub(crate) static GATEWAY: LazyLock<Leaf> = LazyLock::new(|| Leaf::new("app"));
@@ -49,7 +53,7 @@ impl Leaf {
             .push(DnType::OrganizationName, "Shop");
         params.distinguished_name.push(DnType::CommonName, name);
 
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         Self {
             certificate: params.signed_by(&key, &CA).unwrap(),
             key,

@@ -100,10 +100,10 @@ struct TestCertificates {
 }
 
 fn generate_certificates() -> TestCertificates {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut ca = CertificateParams::default();
     ca.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let server_key = KeyPair::generate().unwrap();
+    let server_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let server = CertificateParams::new([SERVER, FORBIDDEN].map(str::to_owned)).unwrap();
     let issuer = Issuer::from_params(&ca, &key);
     let chain = server.signed_by(&server_key, &issuer).unwrap().pem();

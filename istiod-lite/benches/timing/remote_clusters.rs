@@ -77,7 +77,7 @@ async fn peak_memory(global: usize, other: usize) -> f64 {
         )
         .expect("written");
     }
-    let key = rcgen::KeyPair::generate().expect("a key");
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
     fs::write(path("jwks.json"), crate::support::jwks(&key)).expect("written");
     let mut command = Command::new(env!("CARGO_BIN_EXE_istiod-lite"));
     command

@@ -269,7 +269,7 @@ async fn certificate(
 ) -> Result<Vec<String>, tonic::Status> {
     use prost_types::value::Kind;
     use prost_types::{Struct, Value};
-    let key = rcgen::KeyPair::generate().expect("a key");
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
     let request = rcgen::CertificateParams::default()
         .serialize_request(&key)
         .expect("a request");

@@ -33,7 +33,7 @@ struct ExternalCa {
 
 impl ExternalCa {
     fn new() -> Self {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         let root = params.self_signed(&key).unwrap().pem();
@@ -59,7 +59,7 @@ impl ExternalCa {
     }
 
     fn issue(&self, names: &[SanType]) -> (String, KeyPair) {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut params = CertificateParams::default();
         params.subject_alt_names = names.to_vec();
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
@@ -74,7 +74,7 @@ impl ExternalCa {
     }
 
     fn acceptor_for(&self, params: &CertificateParams, require_client_cert: bool) -> TlsAcceptor {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let certificate = params.signed_by(&key, &self.issuer).unwrap();
         let provider = Arc::new(rustls::crypto::aws_lc_rs::default_provider());
         let builder = ServerConfig::builder_with_provider(Arc::clone(&provider))
@@ -280,7 +280,7 @@ async fn a_self_signed_ca_certificate_is_accepted_if_it_is_configured_valid_and_
         (SERVER_NAME, 2000, true, 503),
         ("other.example.com", 4000, true, 503),
     ] {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut params = CertificateParams::new([name.to_owned()]).unwrap();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.not_after = rcgen::date_time_ymd(last_year, 1, 1);

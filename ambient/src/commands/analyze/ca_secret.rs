@@ -68,7 +68,7 @@ mod tests {
             permitted_subtrees: vec![GeneralSubtree::DnsName(domain.into())],
             excluded_subtrees: Vec::new(),
         });
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let root = params.self_signed(&key).unwrap().pem();
         let secret = json!({
             "apiVersion": "v1", "kind": "Secret", "metadata": {"name": "cacerts", "namespace": "istio-system"},

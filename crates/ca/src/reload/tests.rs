@@ -39,7 +39,11 @@ fn params(name: &str, not_after: SystemTime) -> CertificateParams {
 
 impl TestCa {
     fn new(name: &str, not_after: SystemTime) -> Self {
-        Self::with_key(name, not_after, &KeyPair::generate().unwrap())
+        Self::with_key(
+            name,
+            not_after,
+            &KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        )
     }
 
     fn with_key(name: &str, not_after: SystemTime, root_key: &KeyPair) -> Self {
@@ -52,7 +56,7 @@ impl TestCa {
         intermediate: &CertificateParams,
         root_key: &KeyPair,
     ) -> Self {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let issuer = Issuer::from_params(root, root_key);
         Self {
             root: root.self_signed(root_key).unwrap().pem(),
@@ -114,7 +118,7 @@ fn identity() -> SpiffeId {
 
 fn renew(reloadable: &ReloadableCa, caller: &Caller) -> Result<Vec<String>, SignError> {
     let csr = CertificateParams::default()
-        .serialize_request(&KeyPair::generate().unwrap())
+        .serialize_request(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
         .unwrap()
         .pem()
         .unwrap();
@@ -263,7 +267,7 @@ fn an_expired_ca_signs_nothing_and_any_valid_ca_replaces_it() {
 #[test]
 fn a_root_reissued_with_the_same_key_is_the_same_root() {
     let directory = TempDir::new().unwrap();
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let old = TestCa::with_key("root", now() + DAY, &key);
     old.write(&directory, &[&old]);
     let reloadable = open(&directory);
@@ -441,7 +445,7 @@ fn a_chain_that_proxies_would_reject_is_never_used() {
         ),
     ] {
         let directory = TempDir::new().unwrap();
-        let root_key = KeyPair::generate().unwrap();
+        let root_key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let old = TestCa::with_key("root", now() + DAY, &root_key);
         old.write(&directory, &[&old]);
         let reloadable = open(&directory);
@@ -470,7 +474,7 @@ fn a_name_constraint_that_permits_the_control_plane_is_accepted() {
     let ca = TestCa::from_params(
         &params("root", now() + DAY),
         &intermediate,
-        &KeyPair::generate().unwrap(),
+        &KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
     );
     ca.write(&directory, &[&ca]);
 

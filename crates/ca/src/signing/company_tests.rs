@@ -81,7 +81,7 @@ impl Pki {
         let now = SystemTime::now();
         let ca = Ca::from_directory(self.0.path(), CertLifetimes::default(), now).unwrap();
         let request = CertificateParams::default()
-            .serialize_request(&KeyPair::generate().unwrap())
+            .serialize_request(&KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap())
             .unwrap();
         let identity = "spiffe://cluster.local/ns/shop/sa/web".parse().unwrap();
         let chain = ca.sign(&request.pem().unwrap(), &identity, 0, now).unwrap();
@@ -289,7 +289,10 @@ fn the_latest_certificate_of_a_renewed_ca_counts_in_any_order() {
 
 #[test]
 fn an_issuer_that_expired_before_the_ca_was_issued_is_named() {
-    let (root_key, key) = (KeyPair::generate().unwrap(), KeyPair::generate().unwrap());
+    let (root_key, key) = (
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+    );
     let params = |name: &str, first_year: i32, last_year: i32| {
         let mut params = CertificateParams::default();
         params

@@ -79,7 +79,7 @@ fn the_response_is_leaf_then_intermediates_then_root_bundle() {
 #[test]
 fn only_the_public_key_is_taken_from_a_csr() {
     let state = TempDir::new().unwrap();
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = CertificateParams::new(vec!["evil.example".to_owned()]).unwrap();
     params.distinguished_name.push(DnType::CommonName, "evil");
     params.subject_alt_names.push(SanType::URI(
@@ -151,7 +151,7 @@ fn only_the_public_key_is_taken_from_a_csr() {
 fn serials_differ() {
     let state = TempDir::new().unwrap();
     let ca = self_managed(&state);
-    let csr = request(&KeyPair::generate().unwrap());
+    let csr = request(&KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap());
     let serial = || {
         let der = first_cert(&ca.sign(&csr, &identity(), 0, now()).unwrap()[0]);
         X509Certificate::from_der(&der)
@@ -167,7 +167,7 @@ fn serials_differ() {
 fn the_ttl_has_a_default_and_is_capped_by_the_maximum_and_the_ca_expiry() {
     let state = TempDir::new().unwrap();
     let ca = self_managed(&state);
-    let csr = request(&KeyPair::generate().unwrap());
+    let csr = request(&KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap());
     let lifetime = |requested: i64, now: SystemTime| {
         let der = first_cert(&ca.sign(&csr, &identity(), requested, now).unwrap()[0]);
         let end = X509Certificate::from_der(&der)
@@ -232,9 +232,11 @@ fn invalid_csrs_are_rejected_with_a_reason() {
         );
     }
     // A signature that does not match the key.
-    let der = pem::parse(request(&KeyPair::generate().unwrap()))
-        .unwrap()
-        .into_contents();
+    let der = pem::parse(request(
+        &KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap(),
+    ))
+    .unwrap()
+    .into_contents();
     let mut forged = der.clone();
     let last = forged.len() - 1;
     forged[last] ^= 1;
@@ -254,7 +256,7 @@ proptest! {
     #![proptest_config(ProptestConfig::with_cases(64))]
     #[test]
     fn a_corrupted_csr_never_yields_another_key_and_never_panics(offset in any::<prop::sample::Index>(), flip in 1_u8..) {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
         let mut der = pem::parse(request(&key)).unwrap().into_contents();
         let offset = offset.index(der.len());
         der[offset] ^= flip;
@@ -350,8 +352,8 @@ fn ca_params(name: &str) -> CertificateParams {
 
 fn hierarchy() -> Hierarchy {
     let (root_key, upper_key, lower_key) = (
-        KeyPair::generate().unwrap(),
-        KeyPair::generate().unwrap(),
+        KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap(),
+        KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap(),
         KeyPair::generate_for(&PKCS_RSA_SHA256).unwrap(),
     );
     let (root, upper) = (ca_params("root"), ca_params("upper"));
@@ -383,7 +385,7 @@ fn a_plugged_in_ca_may_use_istio_or_cert_manager_file_names() {
         lower,
         lower_key,
     } = hierarchy();
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
     let istio = [
         ("ca-cert.pem", lower.pem()),
         ("ca-key.pem", lower_key.serialize_pem()),
@@ -412,7 +414,7 @@ fn a_plugged_in_ca_may_use_istio_or_cert_manager_file_names() {
 
 #[test]
 fn a_root_may_sign_directly_and_all_roots_are_distributed() {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
     let root = ca_params("root").self_signed(&key).unwrap();
     let other = hierarchy().root;
     let ca = plugged_in(&[
@@ -422,7 +424,7 @@ fn a_root_may_sign_directly_and_all_roots_are_distributed() {
         ("cert-chain.pem", root.pem()),
     ])
     .unwrap();
-    let workload = KeyPair::generate().unwrap();
+    let workload = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
     let chain = ca.sign(&request(&workload), &identity(), 0, now()).unwrap();
     assert_eq!(chain.len(), 2);
     assert_eq!(chain[1].matches("BEGIN CERTIFICATE").count(), 2);
@@ -470,7 +472,7 @@ fn an_invalid_plugged_in_ca_is_rejected_with_the_cause() {
     assert!(error.to_string().ends_with("tls.key is missing"), "{error}");
 
     let self_signed = |change: &dyn Fn(&mut CertificateParams)| {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256).unwrap();
         let mut params = ca_params("other");
         change(&mut params);
         (params.self_signed(&key).unwrap().pem(), key.serialize_pem())
@@ -481,7 +483,9 @@ fn an_invalid_plugged_in_ca_is_rejected_with_the_cause() {
         files.push((name, text));
         plugged_in(&files).unwrap_err().to_string()
     };
-    let foreign_key = KeyPair::generate().unwrap().serialize_pem();
+    let foreign_key = KeyPair::generate_for(&PKCS_ECDSA_P256_SHA256)
+        .unwrap()
+        .serialize_pem();
     for (error, expected) in [
         (
             with("ca-key.pem", foreign_key),

@@ -23,7 +23,7 @@ fn web() -> SpiffeId {
 /// A CA response for `web`, and the matching key.
 fn ca_response() -> (Vec<String>, String) {
     let ca = TestCa::new("root");
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let leaf = ca.sign(&key, vec![uri(&web())], hour());
     (vec![leaf, ca.bundle()], key.serialize_pem())
 }
@@ -129,7 +129,9 @@ fn wrong_identity_is_rejected_and_the_error_names_both() {
 #[test]
 fn a_key_of_another_certificate_is_rejected() {
     let (chain, _) = ca_response();
-    let other = KeyPair::generate().unwrap().serialize_pem();
+    let other = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+        .unwrap()
+        .serialize_pem();
     assert!(parse_error(&chain, &other).contains("does not match the certificate of"));
 }
 
@@ -177,7 +179,7 @@ fn errors_name_the_malformed_element() {
 #[test]
 fn a_leaf_without_exactly_one_spiffe_id_is_rejected() {
     let ca = TestCa::new("root");
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let dns = rcgen::SanType::DnsName("web.shop".try_into().unwrap());
     let other = uri(&id("spiffe://cluster.local/ns/shop/sa/cart"));
     let foreign = rcgen::SanType::URI("spiffe://elsewhere/web".try_into().unwrap());

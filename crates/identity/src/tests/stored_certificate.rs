@@ -50,7 +50,7 @@ fn hour() -> Validity {
 
 /// A directory with a certificate of `db`.
 fn store(ca: &TestCa, validity: Validity) -> TempDir {
-    let key = KeyPair::generate().unwrap();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let chain = [ca.sign(&key, vec![uri(&id("db"))], validity), ca.bundle()];
     let certificate = WorkloadCertificate::from_pem(None, &chain, &key.serialize_pem()).unwrap();
 

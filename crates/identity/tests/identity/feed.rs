@@ -80,7 +80,7 @@ impl Fixture {
     /// Sends a certificate for one hour, with the roots of `trusted`.
     async fn issue(&self, trusted: &TestCa) {
         let now = (self.clock)();
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let csr = CertificateParams::default()
             .serialize_request(&key)
             .unwrap()

@@ -176,7 +176,7 @@ fn terminate_tls(
 }
 
 fn request() -> CsrRequest {
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let mut params = rcgen::CertificateParams::default();
     params.subject_alt_names = vec![identity::testing::uri(&web())];
     CsrRequest {

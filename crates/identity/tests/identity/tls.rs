@@ -267,7 +267,7 @@ async fn peers_of_both_roots_of_a_bundle_are_trusted() {
 #[tokio::test]
 async fn a_certificate_without_a_spiffe_id_is_rejected_on_either_side() {
     let ca = TestCa::new("root");
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let name = rcgen::SanType::DnsName("cart.shop".try_into().unwrap());
     let leaf = ca.sign(&key, vec![name], Validity::lasting(Duration::from_secs(60)));
     let chain = vec![CertificateDer::from(

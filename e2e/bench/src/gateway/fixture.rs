@@ -50,8 +50,9 @@ impl Fixture {
         };
         let lab = Lab::start(environment, &start, |line| eprintln!("  {line}"))?;
         let dir = lab.state().root().to_owned();
-        let pair = rcgen::generate_simple_self_signed(["*.bench.example".to_owned()])?;
-        let (chain, key) = (pair.cert.pem(), pair.signing_key.serialize_pem());
+        let pair = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
+        let params = rcgen::CertificateParams::new(["*.bench.example".to_owned()])?;
+        let (chain, key) = (params.self_signed(&pair)?.pem(), pair.serialize_pem());
         std::fs::write(dir.join("tls.crt"), &chain)?;
         std::fs::write(dir.join("tls.key"), &key)?;
         apply(&lab, &objects(&chain, &key))?;

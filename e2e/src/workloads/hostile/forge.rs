@@ -62,7 +62,8 @@ impl Forger {
 
     /// Signs with a new key and a self-signed CA certificate that has the same subject as the mesh CA.
     pub fn with_lookalike_ca() -> Result<Self> {
-        let key = KeyPair::generate().context("cannot generate a key")?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+            .context("cannot generate a key")?;
         let mut params = CertificateParams::default();
         params.distinguished_name = DistinguishedName::new();
         for (kind, value) in [
@@ -85,7 +86,8 @@ impl Forger {
 
     /// Issues a certificate for these URI or DNS SANs. Returns the certificate, chain and key as one PEM text.
     pub fn certificate(&self, names: &[&str], validity: Validity) -> Result<String> {
-        let key = KeyPair::generate().context("cannot generate a key")?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+            .context("cannot generate a key")?;
         let mut params = CertificateParams::default();
         let (from, until) = validity.bounds();
         (params.not_before, params.not_after) = (from.into(), until.into());

@@ -143,7 +143,11 @@ mod tests {
         let mut params = CertificateParams::default();
         params.distinguished_name.push(DnType::CommonName, name);
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-        CertifiedIssuer::self_signed(params, KeyPair::generate().unwrap()).unwrap()
+        CertifiedIssuer::self_signed(
+            params,
+            KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+        )
+        .unwrap()
     }
 
     fn read(
@@ -152,7 +156,7 @@ mod tests {
         roots: String,
     ) -> Result<ExternalCertificate, UnusableCertificate> {
         let directory = tempfile::tempdir().unwrap();
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let leaf = CertificateParams::new([name.to_owned()])
             .unwrap()
             .signed_by(&key, issuer)

@@ -46,7 +46,8 @@ impl Issuer {
             params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
             params
         };
-        let [root_key, key] = [(); 2].map(|()| KeyPair::generate().expect("a key"));
+        let [root_key, key] =
+            [(); 2].map(|()| KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key"));
         let root = params(name);
         let signer = rcgen::Issuer::from_params(&root, &root_key);
         let certificate = params(&format!("{name} issuer")).signed_by(&key, &signer);
@@ -116,7 +117,7 @@ impl Sidecar {
     pub fn new(server: &TestServer, anchors: &str) -> Self {
         Self {
             addresses: server.running.linkerd.expect("Linkerd support is on"),
-            key: KeyPair::generate().expect("a key"),
+            key: KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key"),
             chain: Vec::new(),
             anchors: anchors.to_owned(),
         }

@@ -74,7 +74,7 @@ impl TestServer {
     pub async fn start_with(files: &[(&str, Value)], arguments: &[&str]) -> Self {
         let arguments: Vec<String> = arguments.iter().map(ToString::to_string).collect();
         let directory = tempfile::tempdir().expect("a directory");
-        let key = KeyPair::generate().expect("a key");
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).expect("a key");
         fs::write(directory.path().join("jwks.json"), jwks(&key)).expect("written");
         fs::create_dir(directory.path().join("manifests")).expect("created");
         for (name, object) in files {

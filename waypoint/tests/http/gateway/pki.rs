@@ -18,7 +18,7 @@ pub(super) struct Ca {
 
 impl Ca {
     pub(super) fn new(name: &str) -> Self {
-        let key = KeyPair::generate().unwrap();
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
         let mut params = CertificateParams::default();
         params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
         params.distinguished_name.push(DnType::CommonName, name);
@@ -29,7 +29,10 @@ impl Ca {
 
     /// An ECDSA certificate for these DNS names, URIs and e-mail addresses.
     pub(super) fn issue(&self, names: &[&str]) -> GatewaySecret {
-        self.issue_for(&KeyPair::generate().unwrap(), names)
+        self.issue_for(
+            &KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap(),
+            names,
+        )
     }
 
     pub(super) fn issue_for(&self, key: &KeyPair, names: &[&str]) -> GatewaySecret {

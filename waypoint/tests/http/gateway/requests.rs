@@ -93,7 +93,9 @@ async fn forged_trailers_do_not_reach_the_backend() {
 #[tokio::test]
 async fn policies_and_jwt_rules_apply_to_outside_clients() {
     let (mut gw, mut client) = setup().await;
-    let key = KeyPair::generate().unwrap().serialize_pem();
+    let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+        .unwrap()
+        .serialize_pem();
     let key = EncodingKey::from_ec_pem(key.as_bytes()).unwrap();
     let jwk = Jwk::from_encoding_key(&key, Algorithm::ES256).unwrap();
     let settings = wire::Waypoint {

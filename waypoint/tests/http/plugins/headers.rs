@@ -31,7 +31,9 @@ async fn phases_surround_authentication_and_rbac_and_see_responses_in_reverse() 
     );
     let denied: [&[_]; 2] = [&[path_prefix("/admin")], &[header("x-role", "guest")]];
     service.policies = vec![policy("deny", PolicyAction::Deny, &denied)];
-    let key = rcgen::KeyPair::generate().unwrap().serialize_pem();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)
+        .unwrap()
+        .serialize_pem();
     let key = jsonwebtoken::EncodingKey::from_ec_pem(key.as_bytes()).unwrap();
     let jwk = jsonwebtoken::jwk::Jwk::from_encoding_key(&key, jsonwebtoken::Algorithm::ES256);
     service.token_rules = vec![wire::TokenRule {

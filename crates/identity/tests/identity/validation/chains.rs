@@ -139,7 +139,8 @@ fn issue(name: &str, position: Position, changes: &[Change], issuer: Option<&Iss
         &rcgen::PKCS_ECDSA_P256_SHA256
     };
     let key = KeyPair::generate_for(algorithm).unwrap();
-    let other_key = has(Deviation::OtherSigningKey).then(|| KeyPair::generate().unwrap());
+    let other_key = has(Deviation::OtherSigningKey)
+        .then(|| KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap());
     let signer = other_key
         .as_ref()
         .unwrap_or(issuer.map_or(&key, |issuer| &issuer.key));

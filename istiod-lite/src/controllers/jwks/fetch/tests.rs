@@ -127,7 +127,7 @@ async fn each_fetch_returns_the_current_jwks() {
 
 #[tokio::test]
 async fn keys_of_an_https_source_come_only_from_a_trusted_server() {
-    let key = rcgen::KeyPair::generate().unwrap();
+    let key = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256).unwrap();
     let names = vec!["127.0.0.1".to_owned()];
     let certificate = rcgen::CertificateParams::new(names)
         .unwrap()
