@@ -103,6 +103,8 @@ fn options(text: &str) -> serde_saphyr::Options {
             max_total_scalar_bytes: text.len().max(1024),
         },
         strict_booleans: true,
+        // JSON has only quoted keys, also for ports.
+        coerce_quoted_scalars: true,
     }
 }
 

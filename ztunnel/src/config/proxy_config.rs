@@ -77,7 +77,9 @@ fn parse<T: DeserializeOwned + Default>(
     let Some(text) = text.filter(|text| !text.trim().is_empty()) else {
         return T::default();
     };
-    serde_saphyr::from_str(text).unwrap_or_else(|error| {
+    // Protobuf's JSON allows a number in quotes.
+    let options = serde_saphyr::options! { coerce_quoted_scalars: true };
+    serde_saphyr::from_str_with_options(text, options).unwrap_or_else(|error| {
         reader.add_error(source, &format!("is not {expected}: {error}"));
         T::default()
     })

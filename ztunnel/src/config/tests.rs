@@ -314,7 +314,7 @@ fn metadata_comes_from_proxy_config_then_text_then_json() {
         ("ISTIO_METAJSON_C", "{\"x\": 1}"),
     ]);
     sources.mesh_config =
-        Some("defaultConfig: {proxyMetadata: {A: mesh, D: mesh}, statsPort: 1234}".to_owned());
+        Some("defaultConfig: {proxyMetadata: {A: mesh, D: mesh}, statsPort: '1234'}".to_owned());
     let config = Config::from_sources(&sources).expect("is valid");
     let metadata = config.node.metadata;
     assert_eq!(metadata["A"], "own");
