@@ -1,7 +1,11 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Opaque TCP through a pod's waypoint, which authorizes the connection and relays its bytes.
 
+use std::net::TcpStream;
+
+use capture::Netns;
 use e2e::handle::HANG_TIMEOUT;
+use e2e::network::in_namespace;
 use e2e::topology::Node;
 use e2e::workloads::traffic::Outcome;
 
@@ -111,6 +115,25 @@ fn a_connection_to_a_closed_port_is_reset_and_logged_as_uf() {
     assert_eq!(report.outcome, Outcome::Reset, "{report:?}");
     let entry = waypoint_entry("the failure", |entry| entry.is("dst.hbone_addr", &target));
     assert!(entry.is("response_flags", "UF"), "{entry}");
+}
+
+#[test]
+fn explain_has_a_verdict_right_after_a_client_has_reset_its_connection() {
+    let target = lab().v4("guarded/server", 9001).unwrap();
+    let pid = lab().process("shop/client").unwrap().pid;
+    let client = Netns::open(format!("/proc/{pid}/ns/net")).unwrap();
+    // Closing a socket that has unread data resets the connection.
+    in_namespace(&client, move || {
+        Ok(TcpStream::connect(target)?.peek(&mut [0])?)
+    })
+    .unwrap();
+    let target = target.to_string();
+    waypoint_entry("the reset", |entry| {
+        entry.is("dst.hbone_addr", &target) && entry.is("response_flags", "DC")
+    });
+
+    let output = lab().ambient(&["explain", "shop/client", &target]).unwrap();
+    assert_eq!(output.code, Some(0), "{}{}", output.stdout, output.stderr);
 }
 
 #[test]

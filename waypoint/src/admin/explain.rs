@@ -183,7 +183,11 @@ impl Explainer {
                     }
                     None => details.host.as_deref() == Some(call.payload.authority()),
                 };
+                // A client may end a healthy connection with a reset.
+                let is_client_reset = details.path.is_none()
+                    && failure.flag == Flag::DownstreamConnectionTermination.as_str();
                 is_same_call
+                    && !is_client_reset
                     && (details.path.is_none()
                         || details.path.as_deref() == path
                             && details.method.as_ref() == Some(&call.payload.method))
