@@ -22,7 +22,7 @@ use crate::inventory::{Interface, Limits, Networks, Quantity};
 use crate::{Provider, Scope};
 
 // The API versions.
-const NETWORK: &str = "api-version=2026-05-01";
+const NETWORK: &str = "api-version=2026-07-01";
 const COMPUTE: &str = "api-version=2026-04-01";
 const SCALE_SET_NETWORK: &str = "api-version=2018-10-01";
 
