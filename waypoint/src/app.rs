@@ -322,7 +322,8 @@ async fn run_trim() {
     loop {
         tokio::time::sleep(TRIM_INTERVAL).await;
         ::hbone::free_spare_buffers();
-        capture::memory::trim();
+        mimalloc::collect(true);
+        capture::memory::trim_libc();
     }
 }
 

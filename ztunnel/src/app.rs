@@ -101,7 +101,8 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         let loaded = load_local(local)?;
         let changes = mesh.update(|store| loaded.load_into(store));
         sync_certificates(&certificates, changes);
-        capture::memory::trim();
+        mimalloc::collect(true);
+        capture::memory::trim_libc();
     }
     let workers = Workers::start(config.workers).context("cannot start the proxy workers")?;
     let recorder = Recorder::new(metrics.clone(), workers.count());

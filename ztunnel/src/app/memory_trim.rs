@@ -24,6 +24,7 @@ async fn trim_periodically() {
         tokio::time::sleep(TRIM_INTERVAL).await;
         hbone::free_spare_buffers();
         socket_pool::clear();
-        capture::memory::trim();
+        mimalloc::collect(true);
+        capture::memory::trim_libc();
     }
 }
