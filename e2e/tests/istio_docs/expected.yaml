@@ -1,4 +1,4 @@
-# The findings for commit d05e3aafd of istio/istio.io, as "page: code kind name field".
+# The findings for commit a8d2a7682 of istio/istio.io, as "page: code kind name field".
 
 missingObjects:
   - no Service or ServiceEntry has the host
@@ -59,3 +59,18 @@ findings:
     - "egress-gateway: UnresolvedReference VirtualService direct-cnn-through-egress-gateway spec.http[1].route[0].destination"
     - "secure-ingress: NotAccepted HTTPRoute helloworld spec"
     - "secure-ingress: UnresolvedReference VirtualService helloworld spec.gateways"
+
+  The page creates the Gateway from a file. Without it, the selector is taken to mean a workload behind ztunnel:
+    - "authz-http: InvalidField AuthorizationPolicy bookinfo-gateway-viewer spec"
+
+  Lua and agentgateway are not supported:
+    - "agentgateway: UnresolvedReference Gateway agentgateway-waypoint spec.gatewayClassName"
+    - "agentgateway: UnresolvedReference Gateway bookinfo-gateway spec.gatewayClassName"
+    - "extend-waypoint-lua: InvalidField TrafficExtension parity-at-gateway spec.lua"
+    - "extend-waypoint-lua: InvalidField TrafficExtension parity-at-waypoint spec.lua"
+    - "extend-waypoint-lua: InvalidField TrafficExtension parity-for-reviews spec.lua"
+
+  The Inference Extension is not supported, so no gateway calls the endpoint picker, whose certificate the page does not verify:
+    - "gateway-api-inference-extension: NoWaypoint DestinationRule endpoint-picker-tls spec.host"
+    - "gateway-api-inference-extension: Unprotected DestinationRule endpoint-picker-tls spec.trafficPolicy.tls.insecureSkipVerify"
+    - "gateway-api-inference-extension: UnresolvedReference HTTPRoute httproute-for-inferencepool spec.rules[0].backendRefs[0]"
