@@ -8,6 +8,10 @@ use std::process::Command;
 
 use proc_macro::{Literal, TokenStream, TokenTree};
 
+// Cargo recompiles this crate, and so the programs, when a variable that it reads changes. Release builds set this one to the
+// checkout's version, because they must not report an earlier commit.
+const _: Option<&str> = option_env!("CULVERT_CHECKOUT");
+
 /// What `--version` prints after the program's name: `0.1.0 (commit 1a2b3c4d5e6f)`, with `, modified` after the commit if
 /// tracked files differ from it.
 #[proc_macro]
