@@ -1,30 +1,28 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The schemas still have every message, field, enum value and method of the released versions, with the same number and
-//! type. `golden.rs` checks the encoding of selected messages; this checks that nothing was left out.
+//! The schemas still have every message, field, enum value and method of the last release, with the same number and type,
+//! so that its programs and the current ones understand each other during an upgrade. `golden.rs` checks the encoding of
+//! selected messages; this checks that nothing was left out.
 //!
-//! `BLESS=DIR` adds the new declarations of the checkout in `DIR` to the newest release's file. It never removes a line.
+//! Delete a line of `released.txt` only if an upgrade needs neither a writer nor a reader of it, and reserve its number.
+//! `BLESS=DIR` records the release that is checked out in `DIR`.
 
 use std::collections::BTreeSet;
 use std::path::{Path, PathBuf};
 
 const PACKAGE: &str = env!("CARGO_MANIFEST_DIR");
 
-/// The declarations that each release added, oldest first.
-const RELEASES: [&str; 3] = [
-    "tests/released.txt",
-    "tests/released.10a18da7.txt",
-    "tests/released.25d505d4.txt",
-];
-
 #[test]
 fn released_declarations_are_unchanged() {
+    let baseline = Path::new(PACKAGE).join("tests/released.txt");
     if let Some((_, checkout)) = std::env::vars_os().find(|(name, _)| name == "BLESS") {
-        record(&PathBuf::from(checkout).join("proto"));
+        let recorded = declarations_below(&PathBuf::from(checkout).join("proto"));
+        let text: String = recorded.iter().flat_map(|line| [line, "\n"]).collect();
+        std::fs::write(&baseline, text).expect("a writable baseline");
     }
 
-    let released = read(&RELEASES);
+    let released = std::fs::read_to_string(baseline).expect("a baseline");
     let current = declarations_below(Path::new(PACKAGE));
-    let missing: Vec<_> = released.difference(&current).collect();
+    let missing = Vec::from_iter(released.lines().filter(|line| !current.contains(*line)));
     assert!(missing.is_empty(), "removed or changed: {missing:#?}");
 }
 
@@ -60,24 +58,6 @@ fn released_type_urls_are_unchanged() {
     ] {
         assert_eq!(url, format!("type.googleapis.com/{message}"));
     }
-}
-
-fn read(files: &[&str]) -> BTreeSet<String> {
-    let mut declarations = BTreeSet::new();
-    for file in files {
-        let text = std::fs::read_to_string(Path::new(PACKAGE).join(file)).expect("a golden file");
-        declarations.extend(text.lines().map(str::to_owned));
-    }
-    declarations
-}
-
-fn record(schemas: &Path) {
-    let (newest, earlier) = RELEASES.split_last().expect("a release");
-    let mut added = read(&[newest]);
-    added.extend(&declarations_below(schemas) - &read(earlier));
-
-    let text: String = added.iter().flat_map(|line| [line, "\n"]).collect();
-    std::fs::write(Path::new(PACKAGE).join(newest), text).expect("a writable golden file");
 }
 
 fn declarations_below(directory: &Path) -> BTreeSet<String> {
