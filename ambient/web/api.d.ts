@@ -184,7 +184,7 @@ export interface DenialPeer {
 export interface Denial {
   unixMilliseconds: number;
   proxy: { kind: "ztunnel" | "waypoint" | "gateway"; name: string; gateway: string };
-  /** An older proxy records none of it. `protocol` is "udp" or a request's scheme. */
+  /** `protocol` is "udp" or a request's scheme. */
   call: { service?: string; port?: number; protocol?: string; method?: string; host?: string; path?: string };
   source: DenialPeer;
   destination: DenialPeer;

@@ -167,11 +167,11 @@ fn problems(state: &SharedState) -> Problems {
     let [notes, mut source] =
         [notes, source].map(|list| list.iter().map(ToString::to_string).collect::<Vec<_>>());
     let mut findings = Vec::new();
-    let (mut objects, mut affects) = (BTreeMap::new(), BTreeMap::new());
+    let mut affects = BTreeMap::new();
     {
         let index = state.index.read();
         source.extend(index.unsettled());
-        for (object, mut found) in index.findings_from(finding::Severity::Info) {
+        for (object, found) in index.findings_from(finding::Severity::Info) {
             findings.extend(found.iter().map(|one| {
                 Finding {
                     object: object.to_string(),
@@ -186,13 +186,6 @@ fn problems(state: &SharedState) -> Problems {
                         .map(|pod| pod.node.to_string()),
                 }
             }));
-            found.retain(|one| one.code.severity() > finding::Severity::Info);
-            if !found.is_empty() {
-                objects.insert(
-                    object.to_string(),
-                    found.iter().map(ToString::to_string).collect(),
-                );
-            }
 
             let affected = index.affected_by(&object);
             let affected = AffectedTraffic {
@@ -207,7 +200,6 @@ fn problems(state: &SharedState) -> Problems {
     Problems {
         source,
         notes,
-        objects,
         findings,
         affects,
         clients,

@@ -322,12 +322,10 @@ fn format_json(findings: &[Finding], passed: bool) -> String {
         check: finding.check.to_owned(),
         level: finding.level,
         message: finding.message.clone(),
-        says: finding.message.clone(),
         change: finding.change.clone(),
     });
     let report = api::Report {
         ok: passed,
-        works: passed,
         findings: findings.collect(),
     };
     format!("{:#}\n", serde_json::json!(report))

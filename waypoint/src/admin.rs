@@ -32,7 +32,7 @@ const INDEX: &str = "<!DOCTYPE html><title>waypoint</title><ul>\
 <li><a href=\"/debug/rules\">debug/rules</a>: counters per route rule and policy rule\
 <li><a href=\"/debug/requests?seconds=10\">debug/requests</a>: live stream of completed requests, one per line; \
 ?method=, path= (prefix), status= (404, 5xx), authority=, source=, service=, slower_than_ms=, resource=, from=, to=, headers=true, connections=true, limit=, seconds=, max_rps=, follow=true\
-<li><a href=\"/debug/explain?service=NAMESPACE/HOST&port=PORT&source=SPIFFE&method=GET&path=/\">debug/explain</a>: how a request would be authorized and routed\
+<li>POST /debug/explain: how a call would be authorized and routed\
 <li><a href=\"/debug/dry-run\">debug/dry-run</a>: effect of dry-run policies on recent traffic; \
 POST evaluates a submitted policy\
 <li><a href=\"/debug/traffic?namespace=NAMESPACE\">debug/traffic</a>: the recent calls of a namespace\

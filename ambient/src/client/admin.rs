@@ -38,7 +38,7 @@ impl Error {
         Some(rest.strip_prefix(&format!("{status}:"))?.trim_start())
     }
 
-    /// Whether the program is too old for the request, or is not Culvert's.
+    /// Whether the program lacks the route, as Istio's does.
     pub(crate) fn is_unknown_route(&self) -> bool {
         self.response(StatusCode::NOT_FOUND)
             .or(self.response(StatusCode::METHOD_NOT_ALLOWED))

@@ -14,7 +14,7 @@ use crate::client::proxies::{Proxy, ProxyKind};
 /// As long as the counters of an idle edge last.
 const MAX_IDLE: Duration = Duration::from_secs(15 * 60);
 
-/// Those that were called lately, summed over the nodes. An older ztunnel has none, and the caller's own query reports one
+/// Those that were called lately, summed over the nodes. Istio's ztunnel has none, and the caller's own query reports one
 /// that does not respond.
 pub(crate) fn list(proxies: &[Arc<Proxy>]) -> Vec<ExternalHost> {
     let ztunnels = proxies.iter().filter(|it| it.kind == ProxyKind::Ztunnel);

@@ -56,7 +56,7 @@ macro_rules! responses {
 }
 
 responses!("ztunnel": Mesh, ztunnel::State, ztunnel::Explanation, ztunnel::ClusterPaths, dry_run::Report<dry_run::ZtunnelResult>);
-responses!("waypoint": waypoint::State, explain::Decision, dry_run::Report<dry_run::WaypointResult>);
+responses!("waypoint": waypoint::State, dry_run::Report<dry_run::WaypointResult>);
 responses!("istiod-lite": istiod::Problems, istiod::BlockingPolicies, istiod::Linkerd, istiod::Streams, CaReport, GatewayResources);
 responses!("istiod-lite": Vec<ClusterStatus>, Probe, dry_run::Translation<Value, Value>);
 responses!("ztunnel": Vec<ztunnel::ExternalHost>);

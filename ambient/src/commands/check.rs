@@ -259,13 +259,12 @@ pub(crate) fn json(findings: &[Finding]) -> Value {
             Level::Warning => "warning",
             Level::Failure => "failure",
         };
-        let common = json!({"category": finding.category, "level": level, "message": finding.message, "says": finding.message});
+        let common =
+            json!({"category": finding.category, "level": level, "message": finding.message});
         let details = finding.details.as_ref().map(|it| json!({"object": it.object, "code": it.code, "severity": it.severity, "fix": it.fix}));
         extended(common, json!(details))
     };
-    // `says` and `works` are the released names of `message` and `ok`.
-    let ok = is_healthy(findings);
-    json!({"ok": ok, "works": ok, "findings": findings.iter().map(to_json).collect::<Vec<_>>()})
+    json!({"ok": is_healthy(findings), "findings": findings.iter().map(to_json).collect::<Vec<_>>()})
 }
 
 #[cfg(test)]
@@ -297,7 +296,7 @@ mod tests {
 
     fn dump() -> Value {
         json!({
-            "version": {"version": "0.1.0"},
+            "version": {"version": "1.2.3"},
             "workloads": [{"name": "web"}],
             "workloadState": {"u1": {"info": {"name": "web", "namespace": "shop"}}},
             "certificates": [{
@@ -329,7 +328,7 @@ mod tests {
             good.iter().all(|finding| finding.level == Level::Ok),
             "{good:?}"
         );
-        assert!(table(&good).starts_with("ztunnel a:1\n  ok    responds, version 0.1.0\n"));
+        assert!(table(&good).starts_with("ztunnel a:1\n  ok    responds, version 1.2.3\n"));
         check("/workloads", json!([]), Level::Failure, "control plane");
         check(
             "/workloadState/u1/unbound",
@@ -390,9 +389,8 @@ mod tests {
         let findings = check_ztunnel("a:1", Err(error), &Scope::default(), NOW);
         assert!(!is_healthy(&findings));
         let report = json(&findings);
-        assert_eq!([&report["ok"], &report["works"]], [false, false]);
+        assert_eq!(report["ok"], false);
         assert_eq!(report["findings"][0]["message"], findings[0].message);
-        assert_eq!(report["findings"][0]["says"], findings[0].message);
         assert!(
             table(&findings).contains("FAIL  can't be queried: http://a:1/config_dump: refused")
         );

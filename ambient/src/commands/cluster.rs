@@ -231,7 +231,7 @@ fn run_check(args: &CheckArgs) -> CommandResult {
 
 /// For `ambient check`: the state of each link, without probes. Nothing if multi-cluster is off.
 pub(crate) fn summary(mesh: &Ztunnels) -> Vec<Finding> {
-    // The other checks report a control plane that does not respond, and an older one has no such page.
+    // The other checks report a control plane that does not respond.
     match mesh.query_istiod::<Vec<_>>(AdminRequest::Get(CLUSTERZ)) {
         Ok(clusters) => findings::summary(&clusters),
         Err(error) if response::is_unreadable(&error) => {

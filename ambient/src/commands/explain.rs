@@ -11,7 +11,6 @@ mod excerpts;
 mod exposed;
 mod findings;
 mod hints;
-mod legacy;
 mod membership;
 mod network_policies;
 mod path;

@@ -149,7 +149,7 @@ fn poll(
         match response {
             Ok(traffic) => seen.push((name, traffic)),
             Err(error) if error.is_unknown_route() => {
-                errors.push(Error::new(name, "it is Istio's, or is too old"));
+                errors.push(Error::new(name, "it is Istio's"));
             }
             Err(error) => errors.push(Error::new(name, error.cause)),
         }

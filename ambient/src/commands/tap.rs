@@ -3,7 +3,7 @@
 
 pub(super) mod lines;
 pub(super) mod selection;
-pub(crate) mod session;
+pub(super) mod session;
 
 use clap::{Args, value_parser};
 use serde_json::json;

@@ -14,7 +14,7 @@ use crate::client::ztunnels::CONFIG_DUMP;
 use crate::output::{CommandResult, Format, report_errors};
 use crate::table;
 
-const NOT_REPORTED: &str = "not reported (0.1.0, or not Culvert)";
+const NOT_REPORTED: &str = "not reported (not Culvert)";
 
 #[derive(Debug, Args)]
 pub(crate) struct Arguments {

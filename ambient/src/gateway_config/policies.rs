@@ -83,11 +83,7 @@ pub(crate) fn rule_text<E>(clauses: &[Vec<E>], conditions: fn(&E) -> Vec<String>
 }
 
 fn l7_conditions(entry: &PolicyMatch) -> Vec<String> {
-    match entry {
-        PolicyMatch::AllOf(conditions) => conditions.iter().map(l7_condition).collect(),
-        PolicyMatch::Text(text) if text.is_empty() => Vec::new(),
-        PolicyMatch::Text(text) => vec![text.clone()],
-    }
+    entry.iter().map(l7_condition).collect()
 }
 
 fn l7_condition(condition: &Condition) -> String {
@@ -118,11 +114,5 @@ mod tests {
             rule_text(&typed::<Vec<_>>(negated), l7_conditions),
             "method not [GET]"
         );
-    }
-
-    #[test]
-    fn an_older_control_planes_conditions_are_shown_as_it_writes_them() {
-        let rule: Vec<_> = typed(json!([["METHOD is one of GET"]]));
-        assert_eq!(rule_text(&rule, l7_conditions), "METHOD is one of GET");
     }
 }

@@ -61,7 +61,7 @@ impl<'a> Route<'a> {
     /// NAMESPACE/HOSTNAME of each backend.
     pub(crate) fn backends(&self) -> impl Iterator<Item = String> {
         let backends = self.rules.iter().flat_map(|rule| &rule.backends);
-        backends.filter_map(backend_service)
+        backends.map(backend_service)
     }
 
     pub(crate) fn rules(&self) -> impl Iterator<Item = RuleText> {
@@ -76,20 +76,18 @@ impl<'a> Route<'a> {
     }
 }
 
-fn backend_service(backend: &Backend) -> Option<String> {
+fn backend_service(backend: &Backend) -> String {
     match backend {
         Backend::WithFilters { share } => backend_service(share),
         Backend::Plain {
             destination: to, ..
-        } => Some(format!("{}/{}", to.namespace, to.hostname)),
-        Backend::Text(_) => None,
+        } => format!("{}/{}", to.namespace, to.hostname),
     }
 }
 
 fn backend_text(backend: &Backend, rule: &RouteRule) -> String {
     match backend {
         Backend::WithFilters { share } => backend_text(share, rule),
-        Backend::Text(text) => text.clone(),
         Backend::Plain {
             weight,
             destination,

@@ -139,14 +139,11 @@ impl Sample {
             subjects: BTreeMap::new(),
             series: HashMap::new(),
         };
-        // Earlier versions only have a counter for each route.
-        let has_route_histogram = text.contains("\nculvert_route_request_duration_milliseconds_");
         for text in text.lines() {
             let line = || Line::parse(text);
             match exposition::name(text) {
                 "process_start_time_seconds" => sample.process_start = line().map(|l| l.value),
                 "istio_tcp_sockets_open" => sample.counts_failures = true,
-                "culvert_route_requests_total" if has_route_histogram => {}
                 "istio_request_bytes_bucket" | "istio_response_bytes_bucket" => {}
                 name if name.starts_with("istio_") || name.starts_with("culvert_route_") => {
                     line().and_then(|line| sample.insert(&line));
@@ -160,12 +157,12 @@ impl Sample {
     fn insert(&mut self, line: &Line<'_>) -> Option<()> {
         let flags = line.label("response_flags").unwrap_or("-");
         let measure = match line.name {
-            "istio_requests_total"
-            | "culvert_route_requests_total"
-            | "culvert_route_request_duration_milliseconds_count" => Measure::Requests {
-                is_failure: is_failed_request(line),
-                is_4xx: response_code(line).is_some_and(|code| code.starts_with('4')),
-            },
+            "istio_requests_total" | "culvert_route_request_duration_milliseconds_count" => {
+                Measure::Requests {
+                    is_failure: is_failed_request(line),
+                    is_4xx: response_code(line).is_some_and(|code| code.starts_with('4')),
+                }
+            }
             "istio_request_duration_milliseconds_bucket"
             | "culvert_route_request_duration_milliseconds_bucket" => Measure::Latency {
                 bound: line.label("le")?.parse().ok()?,

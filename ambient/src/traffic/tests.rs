@@ -406,7 +406,7 @@ fn overflow_series_have_their_own_row() {
 }
 
 #[test]
-fn routes_count_once_with_or_without_the_histogram() {
+fn a_route_counts_once_although_it_has_a_counter_and_a_histogram() {
     let labels = r#"route="HTTPRoute shop/web rule #0",response_code_class="5xx""#;
     let histogram = "culvert_route_request_duration_milliseconds";
     let page = [
@@ -415,20 +415,18 @@ fn routes_count_once_with_or_without_the_histogram() {
         format!("{histogram}_bucket{{{labels},le=\"10\"}} 4\n"),
         format!("{histogram}_bucket{{{labels},le=\"+Inf\"}} 4\n"),
     ];
-    for (page, p50) in [(&page[..], json!(5.0)), (&page[..1], Value::Null)] {
-        let traffic = between(&[("wp", &[], page)]);
-        let rows = |name: &str| {
-            let filter = Filter {
-                name: Some(name.to_owned()),
-                ..Filter::default()
-            };
-            traffic.rows(Grouping::Routes, &filter, &Inventory::default())
+    let traffic = between(&[("wp", &[], &page)]);
+    let rows = |name: &str| {
+        let filter = Filter {
+            name: Some(name.to_owned()),
+            ..Filter::default()
         };
-        let requests = &rows("web")[0].json()["requests"];
-        assert_eq!([&requests["count"], &requests["failures"]], [4, 4]);
-        assert_eq!(requests["latencyMs"]["p50"], p50);
-        assert!(rows("we").is_empty());
-    }
+        traffic.rows(Grouping::Routes, &filter, &Inventory::default())
+    };
+    let requests = &rows("web")[0].json()["requests"];
+    assert_eq!([&requests["count"], &requests["failures"]], [4, 4]);
+    assert_eq!(requests["latencyMs"]["p50"], 5.0);
+    assert!(rows("we").is_empty());
 }
 
 #[test]

@@ -13,7 +13,6 @@ use super::error::{ApiError, unread};
 use super::mesh::Mesh;
 use super::sampler::unix_milliseconds;
 use crate::client::proxies::{Proxy, ProxyKind};
-use crate::commands::tap::session;
 use crate::commands::top::is_counted;
 use crate::json::extended;
 use crate::traffic::{Kind, Resource, is_denial};
@@ -104,7 +103,7 @@ impl Live {
 
 /// Ends when the feed is idle or gone. A proxy sends a line at least once a second.
 fn read(proxy: &Proxy, path: &str, target: &Weak<Mutex<Feed>>) -> Option<()> {
-    let lines = match session::open(proxy, path) {
+    let lines = match proxy.admin().lines(path) {
         Ok(lines) => lines,
         Err(error) => {
             lock(&*target.upgrade()?)

@@ -2,7 +2,7 @@
 //! Why a proxy allows, refuses or fails a call: a code, and the objects that decide it.
 //!
 //! Access logs, recent failures and explanations carry the same [`Cause`] beside their text. Programs match on the code. The
-//! text is only for people, and is all that an older proxy reports.
+//! text is only for people.
 
 use std::fmt;
 
@@ -161,7 +161,7 @@ impl Cause {
         }
     }
 
-    /// Whether the proxy is too old to report one.
+    /// Whether none is set.
     pub fn is_absent(&self) -> bool {
         self.code == Code::default()
     }

@@ -122,7 +122,7 @@ pub struct Report {
     pub last_failure_cause: Cause,
 }
 
-/// One result of a call at one proxy. A waypoint's `GET /debug/explain` has a single one.
+/// One result of a call at one proxy.
 #[derive(Debug, Clone, Default, PartialEq, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase", default)]
 pub struct Decision {

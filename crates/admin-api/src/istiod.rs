@@ -35,9 +35,7 @@ pub struct Problems {
     pub source: Vec<String>,
     /// The kinds that the cluster lacks.
     pub notes: Vec<String>,
-    /// The findings of each object that has any.
-    pub objects: BTreeMap<String, Vec<String>>,
-    /// The same with their codes, and those of the severity `info`. Older versions have none.
+    /// The misconfigurations of all objects, of every severity.
     pub findings: Vec<Finding>,
     /// The traffic that each of those objects applies to.
     pub affects: BTreeMap<String, AffectedTraffic>,
@@ -62,26 +60,6 @@ pub struct Finding {
     /// Set if the object is right, and this node cannot do what it asks for.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub node: Option<String>,
-}
-
-impl Problems {
-    /// [`Self::findings`], or those of an older version, which have no code.
-    pub fn all_findings(&self) -> Vec<Finding> {
-        if !self.findings.is_empty() {
-            return self.findings.clone();
-        }
-        let all = self
-            .objects
-            .iter()
-            .flat_map(|(object, messages)| messages.iter().map(move |message| (object, message)));
-        all.map(|(object, message)| Finding {
-            object: object.clone(),
-            message: message.clone(),
-            severity: "warning".to_owned(),
-            ..Finding::default()
-        })
-        .collect()
-    }
 }
 
 impl Finding {

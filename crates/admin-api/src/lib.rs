@@ -4,7 +4,7 @@
 //! | module | content |
 //! |---|---|
 //! | [`mesh`] | the workloads, services and policies in both proxies' `/config_dump` |
-//! | [`ztunnel`], [`waypoint`] | the rest of each proxy's `/config_dump`, and its `/debug/explain` |
+//! | [`ztunnel`], [`waypoint`] | the rest of each proxy's `/config_dump`, and ztunnel's `GET /debug/explain` |
 //! | [`cause`] | why a call is allowed, refused or fails |
 //! | [`explain`] | what one proxy would do with a call |
 //! | [`dry_run`], [`tap`] | policy dry runs and live events of both proxies |
@@ -15,8 +15,8 @@
 //!
 //! Of a config dump, only the keys that `ambient` reads are here. The daemon flattens them into a struct with its other keys.
 //!
-//! All keys and values are released, and must not change. `ambient` also reads older and newer programs, and Istio's
-//! ztunnel, so:
+//! The manual refers to these keys and values, so they must not change. `ambient` also reads Istio's ztunnel, and during an
+//! upgrade the programs of another release, so:
 //!
 //! - an unknown key is ignored, and a key that some program lacks has a default;
 //! - an enum has a variant for unknown values.

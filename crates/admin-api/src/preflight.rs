@@ -9,8 +9,6 @@ use serde::{Deserialize, Serialize};
 pub struct Report {
     /// Whether no finding is a failure.
     pub ok: bool,
-    /// The older name of `ok`.
-    pub works: bool,
     pub findings: Vec<Finding>,
 }
 
@@ -19,10 +17,7 @@ pub struct Report {
 pub struct Finding {
     pub check: String,
     pub level: Level,
-    #[serde(default)]
     pub message: String,
-    /// The older name of `message`, which all versions write.
-    pub says: String,
     /// The setting to change.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub change: Option<String>,

@@ -237,7 +237,7 @@ pub struct EjectedEndpoint {
 #[serde(rename_all = "camelCase", default)]
 pub struct Explanation {
     pub source: WorkloadSummary,
-    /// The address that the client connects from. Older ztunnels do not report it.
+    /// The address that the client connects from.
     pub source_ip: Option<IpAddr>,
     /// NAMESPACE/HOSTNAME of the addressed service, if any.
     #[serde(skip_serializing_if = "Option::is_none")]
@@ -255,7 +255,7 @@ pub struct Explanation {
     /// Caveats, and current problems that are independent of policy.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub notes: Vec<String>,
-    /// What the client's side decides, for a reader that asks each later proxy itself. Older ztunnels do not report it.
+    /// What the client's side decides, for a reader that asks each later proxy itself.
     #[serde(skip_serializing_if = "Option::is_none")]
     pub departure: Option<crate::explain::Report>,
 }

@@ -86,10 +86,10 @@ pub fn non_empty(reader: &mut Reader<'_>, name: &str) -> Option<String> {
 /// The HTTP/2 implementation for tunnels.
 pub fn hbone_engine(reader: &mut Reader<'_>) -> hbone::Engine {
     match &*reader.text_with_default("HBONE_ENGINE") {
-        "library" | "h2" => hbone::Engine::H2,
-        "own" | "native" => hbone::Engine::Native,
+        "h2" => hbone::Engine::H2,
+        "native" => hbone::Engine::Native,
         _ => {
-            reader.add_error("HBONE_ENGINE", "is neither own nor library");
+            reader.add_error("HBONE_ENGINE", "is neither native nor h2");
             hbone::Engine::Native
         }
     }

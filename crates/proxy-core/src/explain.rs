@@ -37,8 +37,6 @@ pub enum InvalidCall {
     Json(#[from] serde_json::Error),
     #[error("{field}: {value:?} is invalid")]
     Field { field: &'static str, value: String },
-    #[error("{0} is missing")]
-    Missing(&'static str),
 }
 
 impl InvalidCall {
@@ -48,7 +46,7 @@ impl InvalidCall {
 }
 
 /// Parses the value of a field.
-pub fn field<T: std::str::FromStr>(field: &'static str, value: &str) -> Result<T, InvalidCall> {
+fn field<T: std::str::FromStr>(field: &'static str, value: &str) -> Result<T, InvalidCall> {
     value.parse().map_err(|_| InvalidCall::Field {
         field,
         value: value.to_owned(),
@@ -57,10 +55,7 @@ pub fn field<T: std::str::FromStr>(field: &'static str, value: &str) -> Result<T
 
 impl ParsedCall {
     pub fn from_body(body: &[u8]) -> Result<Self, InvalidCall> {
-        Self::new(serde_json::from_slice(body)?)
-    }
-
-    pub fn new(call: Call) -> Result<Self, InvalidCall> {
+        let call: Call = serde_json::from_slice(body)?;
         let identity = |name, text: Option<&str>| text.map(|text| field(name, text)).transpose();
         // A host name's address is not known.
         let port = field::<Authority>("address", &call.hop.address)?.port();

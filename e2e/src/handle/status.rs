@@ -8,6 +8,7 @@ pub(crate) mod workloads;
 use std::collections::{BTreeMap, HashSet};
 use std::path::PathBuf;
 
+use admin_api::istiod::Problems;
 use anyhow::{Context as _, Result, ensure};
 use cluster::{Kind, Object, ObjectKey};
 use kinds::Pod;
@@ -209,22 +210,14 @@ impl LabStatus {
 }
 
 fn control_plane_problems(lab: &LabHandle) -> Result<Vec<String>> {
-    #[derive(Default, Deserialize)]
-    #[serde(default)]
-    struct ProblemsPage {
-        source: Vec<String>,
-        objects: BTreeMap<String, Vec<String>>,
-        clients: BTreeMap<String, String>,
-    }
     let request = ["get", &control_plane::ADMIN.to_string(), "/debug/problems"];
     let report = lab.traffic(lab.state().cluster().daemon(), &request)?;
     ensure!(report.is_done(), "{}", report.outcome);
-    let page: ProblemsPage =
+    let page: Problems =
         serde_json::from_str(&report.response.unwrap_or_default()).context("/debug/problems")?;
     let mut problems = page.source;
-    for (object, list) in page.objects {
-        problems.extend(list.iter().map(|problem| format!("{object}: {problem}")));
-    }
+    let findings = page.findings.iter().filter(|finding| !finding.is_info());
+    problems.extend(findings.map(ToString::to_string));
     problems.extend(
         page.clients
             .iter()

@@ -4,6 +4,8 @@
 use std::fmt::Write as _;
 use std::time::Duration;
 
+use admin_api::explain::{Call, Decision, Payload, Protocol, Report};
+use admin_api::ztunnel::Hop;
 use anyhow::{Context as _, Result};
 
 use crate::handle::{LabHandle, eventually};
@@ -174,4 +176,37 @@ spec:
         }
         text + "---\n"
     }
+}
+
+/// A `GET` request to a service, as it arrives at a waypoint from a client with this `namespace/account`.
+pub fn request_from(account: &str, service: &str, path: &str) -> Call {
+    let account = account.replace('/', "/sa/");
+    Call {
+        hop: Hop {
+            client_identity: Some(format!("spiffe://{TRUST_DOMAIN}/ns/{account}")),
+            address: service.to_owned(),
+            ..Hop::default()
+        },
+        payload: Payload {
+            protocol: Some(Protocol::Http),
+            method: "GET".to_owned(),
+            path: path.to_owned(),
+            headers: vec![("host".to_owned(), service.to_owned())],
+        },
+        ..Call::default()
+    }
+}
+
+/// What a waypoint's pod would do with a call. If it has several backends, a refusal counts.
+pub fn explain(lab: &LabHandle, pod: &str, call: &Call) -> Result<Decision> {
+    let body = serde_json::to_string(call)?;
+    let curl = "curl --silent --fail --noproxy * 127.0.0.1:15000/debug/explain --data";
+    let mut arguments = vec!["exec", pod, "--"];
+    arguments.extend(curl.split(' ').chain([&*body]));
+
+    let report: Report = serde_json::from_str(&lab.run_ok(&arguments)?)?;
+    let decisions = report.decisions.into_iter();
+    decisions
+        .min_by_key(|decision| decision.allowed)
+        .context("no decision")
 }

@@ -87,9 +87,9 @@ impl Environment {
         std::fs::canonicalize(path).with_context(|| format!("LINKERD_PROXY={path}"))
     }
 
-    /// `HBONE_ENGINE`: the HBONE engine of the node proxies, `own` (native, the default) or `library` (h2).
+    /// `HBONE_ENGINE`: the HBONE engine of the node proxies, `native` (the default) or `h2`.
     pub fn hbone_engine(&self) -> &str {
-        self.value("HBONE_ENGINE").unwrap_or("own")
+        self.value("HBONE_ENGINE").unwrap_or("native")
     }
 
     /// `HOLD_SYN`: the node agents' setting of that name.

@@ -24,7 +24,7 @@ const ONE_TRANSFER: LoadProfile = LoadProfile {
 /// Returns no checks on the h2 engine, whose tunnels cannot move.
 pub(super) fn run(lab: &LabHandle) -> Result<Vec<Check>> {
     let engine = &lab.config_dump(Node::A)?["config"]["hboneEngine"];
-    if engine == "h2" || engine == "library" {
+    if engine == "h2" {
         return Ok(Vec::new());
     }
     let server = lab.v4(SERVER, 9000)?;

@@ -151,7 +151,7 @@ fn variables_of_the_proxies_keep_their_names_values_and_defaults() {
                 add_default(&mut names, &subject, default);
             }
         }
-        let (engines, formats) = (["own", "library"], ["plain", "json"]);
+        let (engines, formats) = (["native", "h2"], ["plain", "json"]);
         add_accepted(&mut names, proxy, "HBONE_ENGINE", &engines);
         add_accepted(&mut names, proxy, "LOG_FORMAT", &formats);
     }

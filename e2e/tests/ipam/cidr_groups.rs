@@ -3,9 +3,9 @@
 
 use std::process::Command;
 
-use anyhow::{Context as _, Result, ensure};
+use anyhow::{Result, ensure};
 use e2e::handle::every_attempt;
-use e2e::handle::waypoints::Waypoint;
+use e2e::handle::waypoints::{self, Waypoint};
 use e2e::topology::Node;
 use serde_json::{Value, json};
 
@@ -51,17 +51,12 @@ fn assert_admits_only(lab: &MeshLab, waypoint: &str, member: Option<&str>) -> Re
     })?;
     wait("the waypoint has the policy", || {
         for client in CLIENTS {
-            let query = format!(
-                "/debug/explain?service=shop/guarded.shop.svc.cluster.local&port=80&path=/admin&source=spiffe://cluster.local/ns/{}&ip={}",
-                client.replace('/', "/sa/"),
-                lab.v4(client, 0)?.ip()
-            );
-            let report = lab.traffic(waypoint, &["get", "127.0.0.1:15000", &query])?;
-            let explanation: Value =
-                serde_json::from_str(&report.response.context("no response")?)?;
+            let mut call = waypoints::request_from(client, "10.96.0.201:80", "/admin");
+            call.source_ip = Some(lab.v4(client, 0)?.ip());
+            let decision = waypoints::explain(lab, waypoint, &call)?;
             ensure!(
-                explanation["allowed"] == (member == Some(client)),
-                "{client}: {explanation}"
+                decision.allowed == (member == Some(client)),
+                "{client}: {decision:?}"
             );
         }
         Ok(())

@@ -388,7 +388,7 @@ fn ztunnel_state_is_listed_checked_and_explained() -> Result<()> {
     let check = eventually("check passes", HANG_TIMEOUT, || {
         cli.json(&local("check"), 0)
     })?;
-    assert_eq!(check["works"], true);
+    assert_eq!(check["ok"], true);
     // If one of two ztunnels is unreachable, the other is still listed.
     let output = cli.run_ambient(&local("ps workloads -n shop --ztunnel 127.0.0.1:1"))?;
     ensure!(

@@ -49,9 +49,11 @@ async fn takes_over_from_istiod_only_while_its_lease_is_expired() -> Result<()> 
     let variables = [("REVISION", "culvert"), ("ISTIOD_TAKEOVER_DELAY", "1h")];
     let mut plane = replica_with(&cluster, Replica::A, "", &variables).await?;
     let defers_to_istiod = |problems: &Value| {
-        problems["objects"]["Gateway shop/plain"]
-            .to_string()
-            .contains("live istiod")
+        let mut findings = problems["findings"].as_array().into_iter().flatten();
+        findings.any(|finding| {
+            finding["object"] == "Gateway shop/plain"
+                && finding["message"].to_string().contains("live istiod")
+        })
     };
 
     let deployment = wait_for(&cluster, &generated("named", "Deployment"), |_| true).await?;

@@ -227,7 +227,9 @@ async fn report_only_kinds_and_those_of_later_releases_need_no_list_permission()
             let mut texts = source.iter().filter_map(Value::as_str);
             texts.any(|text| text.starts_with(&format!("{kind}: can't be watched")))
         };
-        page["objects"]["Sidecar istio-system/all"].is_array()
+        page["findings"]
+            .to_string()
+            .contains("Sidecar istio-system/all")
             && source.len() == 2
             && is_unwatched("NetworkPolicy")
             && is_unwatched("TrafficExtension")

@@ -69,7 +69,7 @@ async fn the_leader_reports_a_missing_pull_secret_and_a_failure_at_a_followers_p
     let stream = XdsClient::open_with(&clients, vec![request]).await?;
     status_with("pod shop/edge: no such image").await?;
     let is_listed =
-        |page: &serde_json::Value| page["objects"].to_string().contains("no such image");
+        |page: &serde_json::Value| page["findings"].to_string().contains("no such image");
     wait_for_page(&leader, "/debug/problems", is_listed).await?;
 
     // A password could be guessed from the xDS version, so replicas must not share it.

@@ -117,7 +117,7 @@ fn check_family(catalog: &Catalog, program: &str, text: &str) -> Result<()> {
     let entry = sections
         .filter(|s| s.programs.iter().any(|p| p == program))
         .find_map(|section| {
-            // OpenMetrics names a counter's family without `_total`, and istiod-lite has some counters under both names.
+            // OpenMetrics names a counter's family without `_total`.
             let base = name.trim_end_matches("_total");
             let entry = section
                 .metrics

@@ -181,12 +181,12 @@ sections:
     pilot_proxy_convergence_time: [histogram, "", ""]
     pilot_push_triggers: [counter, type, "`type` is `ambient`."]
     pilot_services: [gauge, "", ""]
-    pilot_total_xds_rejects: [counter, type, "As `pilot_xds_pushes`, also with `_total`."]
+    pilot_total_xds_rejects: [counter, type, "As `pilot_xds_pushes`."]
     pilot_xds: [gauge, "", "Unlike Istio's, it has no `version` label."]
     pilot_xds_config_size_bytes: [histogram, type, "`type` is the type URL."]
-    pilot_xds_expired_nonce: [counter, type, "As `pilot_xds_pushes`, also with `_total`."]
+    pilot_xds_expired_nonce: [counter, type, "As `pilot_xds_pushes`."]
     pilot_xds_push_time: [histogram, type, ""]
-    pilot_xds_pushes: [counter, type, "`type` is `wds` (addresses), `wads` (authorization), `waypoint`, `waypoint_service` or `connection_logs`. Also exposed with `_total`, where the first two are `address` and `authorization`."]
+    pilot_xds_pushes: [counter, type, "`type` is `wds` (addresses), `wads` (authorization), `waypoint`, `waypoint_service` or `connection_logs`."]
 
 - title: redirect (the node agent)
   programs: [redirect]

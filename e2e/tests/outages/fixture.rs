@@ -304,9 +304,9 @@ impl Mesh {
             ensure!(problems.unknown.is_empty(), "{problems:?}");
             ensure!(
                 !problems
-                    .objects
-                    .keys()
-                    .any(|object| object.contains("edge/site")),
+                    .findings
+                    .iter()
+                    .any(|it| !it.is_info() && it.object.contains("edge/site")),
                 "{problems:?}"
             );
             self.check_stored()?;
@@ -398,7 +398,7 @@ impl Mesh {
         self.restart(CONTROL_PLANE, Stop::Kill)?;
 
         eventually("the control plane has the keys", HANG_TIMEOUT, || {
-            let problems = format!("{:?}", self.problems()?.objects);
+            let problems = format!("{:?}", self.problems()?.findings);
             ensure!(problems.contains("fetched last stay in use"), "{problems}");
             Ok(())
         })

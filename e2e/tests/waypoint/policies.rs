@@ -4,12 +4,12 @@
 
 use std::sync::OnceLock;
 
-use e2e::handle::every_attempt;
+use admin_api::explain::Decision;
+use e2e::handle::{every_attempt, waypoints};
 use e2e::workloads::traffic::{Outcome, Report};
-use serde_json::Value;
 
 use crate::waypoint::fixture::{
-    CLIENT_ID, lab, traffic_ok, wait_for_sync, waypoint_dump, waypoint_entry, waypoint_metrics,
+    CLIENT_ID, lab, wait_for_sync, waypoint_dump, waypoint_entry, waypoint_metrics,
 };
 
 /// Two services for one server: the policies of one must not apply to the other.
@@ -81,17 +81,12 @@ fn get(from: &str, path: &str, extra_args: &[&str]) -> Report {
 }
 
 /// The waypoint's `/debug/explain` result for a request to the service.
-fn explain(from: &str, path: &str, header: Option<&str>) -> Value {
-    let account = from.replace('/', "/sa/");
-    let mut query = format!(
-        "/debug/explain?service=guarded/judged.guarded.svc.cluster.local&port=80\
-         &source=spiffe://cluster.local/ns/{account}&path={path}&header=host:{PROTECTED}"
-    );
-    if let Some(header) = header {
-        query += &format!("&header={}", header.replace(' ', ""));
+fn explain(from: &str, path: &str, header: Option<&str>) -> Decision {
+    let mut call = waypoints::request_from(from, PROTECTED, path);
+    if let Some((name, value)) = header.and_then(|header| header.split_once(": ")) {
+        call.payload.headers.push((name.into(), value.into()));
     }
-    let report = traffic_ok("guarded/wp", &["get", "127.0.0.1:15000", &query]);
-    serde_json::from_str(&report.response.unwrap()).unwrap()
+    waypoints::explain(lab(), "guarded/wp", &call).unwrap()
 }
 
 fn status(report: &Report) -> String {
@@ -139,18 +134,15 @@ fn requests_are_authorized_by_method_path_principal_header_and_host() {
         }
         let explanation = explain(from, path, header.get(1).copied());
         assert_eq!(
-            explanation["allowed"], allowed,
-            "{from} {path}: {explanation:#}"
+            explanation.allowed, allowed,
+            "{from} {path}: {explanation:#?}"
         );
         let prefix = if allowed {
             "allowed by policy "
         } else {
             "denied"
         };
-        assert!(
-            explanation["why"].as_str().unwrap().starts_with(prefix),
-            "{explanation:#}"
-        );
+        assert!(explanation.reason.starts_with(prefix), "{explanation:#?}");
     }
     // A TCP connection has none of the HTTP attributes that the rules require.
     for report in lab()

@@ -353,12 +353,14 @@ fn serve(responses: &'static [&'static str]) -> String {
 }
 
 #[test]
-fn tap_names_old_proxies_reports_lost_events_and_reconnects() {
-    let old = serve(&["HTTP/1.0 404 Not Found\r\n\r\nnot found\n"]);
-    let output = ambient(&format!("tap --ztunnel {old}")).output().unwrap();
+fn tap_names_foreign_proxies_reports_lost_events_and_reconnects() {
+    let foreign = serve(&["HTTP/1.0 404 Not Found\r\n\r\nnot found\n"]);
+    let output = ambient(&format!("tap --ztunnel {foreign}"))
+        .output()
+        .unwrap();
     let stderr = String::from_utf8(output.stderr).unwrap();
     assert!(
-        stderr.contains(&format!("ztunnel {old}: it is too old")),
+        stderr.contains(&format!("ztunnel {foreign}: it is not Culvert's")),
         "{stderr}"
     );
     assert_eq!(output.status.code(), Some(2));

@@ -1,7 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
 //! istiod's basic metrics, under its names and with its label values.
-//!
-//! Each counter also has a twin that ends in `_total` and has Culvert's own type labels, as the first release exposed it.
 
 use std::sync::Arc;
 use std::time::Duration;
@@ -83,7 +81,6 @@ fn short_name(kind: ResourceType) -> &'static str {
 /// Counts one event of a type.
 pub(super) fn count(name: &'static str, kind: ResourceType) {
     metrics::counter!(name, "type" => short_name(kind)).increment(1);
-    metrics::counter!(format!("{name}_total"), "type" => kind.label()).increment(1);
 }
 
 /// Records the size of a response and the time that it took to build.

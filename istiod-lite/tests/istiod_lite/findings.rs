@@ -5,6 +5,7 @@
 use std::time::Duration;
 
 use crate::support::{HANG_TIMEOUT, TestServer};
+use admin_api::istiod::Problems;
 use cluster::{Document, Documents};
 use model::analysis;
 use model::installation::Installation;
@@ -155,14 +156,13 @@ async fn page_with(server: &TestServer, expected: &[(String, String)]) -> Value 
                 serde_json::from_str(response.split_once("\r\n\r\n").expect("a body").1)
                     .expect("JSON");
             live.clear();
-            for (object, findings) in page["objects"].as_object().expect("a map") {
-                let name = object.rsplit(['/', ' ']).next().expect("a name");
-                let texts = findings
-                    .as_array()
-                    .expect("a list")
-                    .iter()
-                    .filter_map(Value::as_str);
-                live.extend(texts.map(|text| (name.to_owned(), text.to_owned())));
+            let problems = serde_json::from_value::<Problems>(page.clone()).expect("problems");
+            for finding in problems.findings.iter().filter(|it| !it.is_info()) {
+                let name = finding.object.rsplit(['/', ' ']).next().expect("a name");
+                live.push((
+                    name.to_owned(),
+                    format!("{}: {}", finding.field, finding.message),
+                ));
             }
             live.sort();
             if live == expected {

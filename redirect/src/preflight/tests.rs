@@ -167,10 +167,8 @@ fn self_test_passes_and_is_reported_as_table_and_json() {
     assert!(!passed, "{text}");
     let report: Value = serde_json::from_str(&text).unwrap();
     assert_eq!(report["ok"], false);
-    assert_eq!(report["works"], false);
     for finding in report["findings"].as_array().unwrap() {
         assert!(finding["message"].is_string(), "{finding}");
-        assert_eq!(finding["says"], finding["message"]);
     }
     let failed = report["findings"].as_array().unwrap();
     let failed = failed.iter().find(|finding| finding["level"] == "failure");

@@ -315,8 +315,8 @@ pub const VARIABLES: &[Variable] = &[
     ),
     variable(
         "HBONE_ENGINE",
-        "own",
-        "HTTP/2 engine for tunnels: own (native) or library (h2)",
+        "native",
+        "HBONE implementation: native (in-place TLS records and frames) or h2 (h2 and rustls)",
     ),
     variable(
         "TERMINATION_GRACE_PERIOD_SECONDS",

@@ -154,7 +154,6 @@ async fn trace_context_is_propagated_and_the_span_is_exported() {
         ("http.method", "GET"),
         ("http.url", "http://app.shop/a?b"),
         ("http.status_code", "200"),
-        ("istio.upstream.workload", "app"),
         ("istio.destination_workload", "app"),
         ("istio.canonical_service", "wp"),
         ("istio.namespace", "shop"),

@@ -379,10 +379,10 @@ fn a_token_file_may_be_mounted_later() {
 }
 
 #[test]
-fn each_hbone_engine_has_two_names() {
+fn the_hbone_engine_is_chosen_by_name() {
     let engine = |name| config(&[("HBONE_ENGINE", name)]).hbone.engine;
-    assert_eq!(["own", "native"].map(engine), [hbone::Engine::Native; 2]);
-    assert_eq!(["library", "h2"].map(engine), [hbone::Engine::H2; 2]);
+    assert_eq!(engine("native"), hbone::Engine::Native);
+    assert_eq!(engine("h2"), hbone::Engine::H2);
 }
 
 #[test]

@@ -278,8 +278,8 @@ pub const VARIABLES: &[Variable] = &[
     ),
     variable(
         "HBONE_ENGINE",
-        "own",
-        "HBONE implementation: own or native (in-place TLS records and frames), library or h2 (h2 and rustls)",
+        "native",
+        "HBONE implementation: native (in-place TLS records and frames) or h2 (h2 and rustls)",
     ),
     variable(
         "HTTP2_STREAM_WINDOW_SIZE",

@@ -90,7 +90,7 @@ fn enforces_network_policy(mesh: &Ztunnels) -> bool {
 fn reported(arguments: &Arguments) -> Result<Vec<Finding>, Error> {
     let problems: Problems = mesh(arguments).query_istiod(AdminRequest::Get("/debug/problems"))?;
     problems.source.iter().for_each(note);
-    let mut all = problems.all_findings();
+    let mut all = problems.findings;
     all.retain(|found| {
         arguments.all_namespaces
             || arguments

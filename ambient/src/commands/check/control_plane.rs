@@ -90,8 +90,8 @@ pub(crate) fn configuration(replicas: &[QueryResult<Problems>], scope: &Scope) -
             .map(|message| finding(Level::Warning, message)),
     );
     for found in problems
-        .all_findings()
-        .into_iter()
+        .findings
+        .iter()
         .filter(|found| !found.is_info() && scope.contains(found.namespace()))
     {
         // A mistake in an object concerns only its owner.
@@ -100,7 +100,7 @@ pub(crate) fn configuration(replicas: &[QueryResult<Problems>], scope: &Scope) -
             None => (Level::Warning, found.to_string()),
         };
         findings.push(Finding {
-            details: Some(found).filter(|found| !found.code.is_empty()),
+            details: Some(found.clone()),
             ..finding(level, message)
         });
     }
@@ -253,10 +253,9 @@ mod tests {
     #[test]
     fn problems_are_reported_once_with_their_objects() {
         let replica = || {
-            response(
-                json!({"source": ["s"], "objects": {"Service a/b": ["p"]}, "clients": {"c": "r"},
-                       "unknown": [{"kind": "Secret", "name": "a/k", "ageSeconds": 9, "error": "e"}]}),
-            )
+            response(json!({"source": ["s"], "clients": {"c": "r"},
+                       "findings": [{"object": "Service a/b", "message": "p", "code": "C", "severity": "error", "fix": "f"}],
+                       "unknown": [{"kind": "Secret", "name": "a/k", "ageSeconds": 9, "error": "e"}]}))
         };
         let output = table(&configuration(
             &[no_response(), replica(), replica()],
@@ -265,7 +264,7 @@ mod tests {
         assert_eq!(
             output,
             "configuration\n  warn  s\n  warn  client c: r\n  \
-             warn  Secret a/k has been unreadable for 9 s, and proxies keep what they have of it: e\n  warn  Service a/b: p\n"
+             warn  Secret a/k has been unreadable for 9 s, and proxies keep what they have of it: e\n  warn  Service a/b: p\n        error C. Fix: f\n"
         );
     }
 

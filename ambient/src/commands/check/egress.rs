@@ -37,7 +37,7 @@ impl StrictestMode {
             EgressMode::Deny => (Level::Failure, "deny"),
         };
         let message = format!(
-            "is Istio's or is too old, so it ignores the egress mode {mode} of {}",
+            "is Istio's, so it ignores the egress mode {mode} of {}",
             self.set_by
         );
         (!state.supports_egress_modes)

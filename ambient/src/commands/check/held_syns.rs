@@ -47,7 +47,7 @@ pub(super) fn check(ztunnel: &str, state: &State, opt_ins: &OptIns) -> Vec<Findi
             Some(hold) => hold.error.as_deref(),
             None => opt_ins
                 .include(&pod.info)
-                .then_some("this node's ztunnel or node agent is Istio's, or is too old"),
+                .then_some("this node's ztunnel or node agent is Istio's"),
         };
         if let Some(reason) = reason {
             by_reason.entry(reason).or_default().push(&pod.info);

@@ -32,7 +32,7 @@ pub(crate) fn preflight(QueryResult { target, result }: &QueryResult<Report>) ->
         let message = format!(
             "{}: {}{}",
             entry.check,
-            entry.says,
+            entry.message,
             change.unwrap_or_default()
         );
         finding(entry.level, message)
@@ -116,8 +116,8 @@ mod tests {
     #[test]
     fn a_nodes_findings_keep_their_level_and_the_setting_to_change() {
         let report = json!({"findings": [
-            {"check": "DNS", "level": "ok", "says": "fine"},
-            {"check": "Cilium", "level": "failure", "says": "renames", "change": "x=false"},
+            {"check": "DNS", "level": "ok", "message": "fine"},
+            {"check": "Cilium", "level": "failure", "message": "renames", "change": "x=false"},
         ]});
         let expected = "preflight a\n  ok    DNS: fine\n  FAIL  Cilium: renames; change: x=false\n";
         assert_eq!(table(&preflight(&response(report))), expected);

@@ -75,8 +75,9 @@ impl Touched {
 pub(super) fn related(explanation: &Explanation, problems: &Problems) -> Vec<Finding> {
     let touched = Touched::new(explanation);
     let (mut related, others): (Vec<_>, Vec<_>) = problems
-        .all_findings()
-        .into_iter()
+        .findings
+        .iter()
+        .cloned()
         .partition(|finding| touched.is_on_path(finding, problems));
     related.retain(|finding| finding.code != Code::UndeclaredProtocol.name());
     related.extend(
@@ -149,8 +150,7 @@ mod tests {
             ("Sidecar bank/a", json!({"clients": true}), false),
             ("NetworkPolicy bank/a", namespace_wide(), false),
         ] {
-            let problems =
-                json!({"objects": {object: ["spec: odd"]}, "affects": {object: affected}});
+            let problems = json!({"findings": [{"object": object}], "affects": {object: affected}});
             assert_eq!(
                 related(&explanation, &typed(problems)).len(),
                 usize::from(is_on_path),

@@ -13,7 +13,7 @@ use super::path::Step;
 use super::{Explanation, Verdict};
 use crate::client::admin::Error;
 
-/// `query` asks the control plane for a path. One that is too old leaves the verdicts as they are.
+/// `query` asks the control plane for a path. If that fails, the verdicts stay as they are.
 pub(super) fn mark_blocked(
     explanation: &mut Explanation,
     protocol: Option<Protocol>,

@@ -96,9 +96,6 @@ impl Lines {
     fn decision(&mut self, decision: &Decision) {
         self.details("listener", &decision.listener);
         self.details("request", &decision.request);
-        if decision.cause.is_absent() {
-            self.details("evaluated", &decision.policies);
-        }
         self.details(
             "evaluated",
             decision.policy_objects.iter().map(ObjectRef::policy_name),

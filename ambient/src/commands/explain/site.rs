@@ -12,7 +12,7 @@ use kinds::Service;
 use model::wellknown::EAST_WEST_CLASS;
 use serde_json::json;
 
-use super::{Options, legacy};
+use super::Options;
 use crate::client::admin::{AdminRequest, Error};
 use crate::client::kubectl::name;
 use crate::client::port::Port;
@@ -116,13 +116,7 @@ impl<'p> Site<'p> {
         }
 
         let mut explanation = best.unwrap_or_else(|| Err(self.no_ztunnel()))?;
-        if explanation.protocol.as_deref() != protocol.map(|(_, name)| name) {
-            return Err(Error::new("ztunnel", "this version cannot explain UDP"));
-        }
-        let mut departure = explanation
-            .departure
-            .take()
-            .unwrap_or_else(|| legacy::departure(&explanation));
+        let mut departure = explanation.departure.take().unwrap_or_default();
         let client = &explanation.source;
         if !client.local && self.needs_own_ztunnel(client) {
             for decision in &mut departure.decisions {

@@ -123,7 +123,7 @@ fn from_ztunnel(
             .push(("host".to_owned(), summary.destination.clone()));
     }
     let departure = summary.departure.take().unwrap_or_default();
-    let paths = Walk::new(options, &summary).depart(site, departure, &payload);
+    let paths = Walk::new(options).depart(site, departure, &payload);
     Ok(Explanation::new(summary, paths))
 }
 
@@ -229,7 +229,7 @@ fn at_gateways(
         source_ip: Some(address),
         ..Default::default()
     };
-    let mut walk = Walk::new(options, &summary);
+    let mut walk = Walk::new(options);
     let paths = answers
         .into_iter()
         .flat_map(|(report, call)| walk.follow(site, Some(&call), report))

@@ -5,11 +5,11 @@ use std::net::SocketAddr;
 
 use admin_api::cause::Code;
 use admin_api::explain::{Call, Decision, Payload, Protocol, Report};
-use admin_api::ztunnel::{self, Hop, HopTarget, Transport, WorkloadSummary};
+use admin_api::ztunnel::{Hop, HopTarget, Transport, WorkloadSummary};
 
 use super::path::{Path, Step, mark_retried};
 use super::site::{Dial, Site, ask, single};
-use super::{Options, exposed, legacy};
+use super::{Options, exposed};
 use crate::client::admin::Error;
 use crate::client::proxies::{Proxies, Proxy};
 use crate::client::ztunnels::Ztunnels;
@@ -19,18 +19,12 @@ const MAX_HOPS: usize = 64;
 
 pub(super) struct Walk<'w> {
     options: &'w Options,
-    /// The response of the client's ztunnel.
-    predicted: &'w ztunnel::Explanation,
     hops: usize,
 }
 
 impl<'w> Walk<'w> {
-    pub(super) fn new(options: &'w Options, predicted: &'w ztunnel::Explanation) -> Self {
-        Self {
-            options,
-            predicted,
-            hops: 0,
-        }
+    pub(super) fn new(options: &'w Options) -> Self {
+        Self { options, hops: 0 }
     }
 
     /// A ztunnel does not know what its client sends.
@@ -224,12 +218,7 @@ impl<'w> Walk<'w> {
             HopTarget::Outside => return self.arrive_outside(site, call),
             HopTarget::Gateway => site.at_east_west_gateway(&call),
             HopTarget::Waypoint | HopTarget::Ingress => {
-                site.with_admin_of(&pod.workload, |admin| match ask(admin, &call) {
-                    Err(error) if error.is_unknown_route() => {
-                        legacy::at_waypoint(admin, &call, self.predicted)
-                    }
-                    report => report,
-                })
+                site.with_admin_of(&pod.workload, |admin| ask(admin, &call))
             }
             HopTarget::Other(kind) => Err(Error::new(
                 kind,
@@ -328,10 +317,7 @@ fn describe_request(Call { payload, .. }: &Call, decision: &mut Decision) {
 
 /// If the pod is an ingress gateway, the call goes on to its listener.
 fn at_endpoint(site: &Site<'_>, pod: &WorkloadSummary, call: &mut Call) -> Result<Report, Error> {
-    let report = match site.at_pod(call) {
-        Err(error) if error.is_unknown_route() => legacy::at_pod(call),
-        report => report?,
-    };
+    let report = site.at_pod(call)?;
     let is_admitted = report
         .decisions
         .iter()

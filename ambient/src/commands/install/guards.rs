@@ -63,7 +63,7 @@ fn newly_closed(cluster: &Cluster) -> Result<Vec<ClosedTraffic>, Error> {
     if !closed.is_empty()
         && let Ok(running) = mesh.query_istiod::<Problems>(AdminRequest::Get("/debug/problems"))
     {
-        let findings = running.all_findings().into_iter();
+        let findings = running.findings.into_iter();
         let known = BTreeSet::from_iter(
             findings
                 .filter(|found| found.code == Code::UnsupportedGuard.name())

@@ -22,7 +22,6 @@ use tokio::signal::unix::{SignalKind, signal};
 
 use super::selection::{Queries, Selection, StreamOptions};
 use crate::client::admin::{AdminRequest, Error};
-use crate::client::port::Lines;
 use crate::client::proxies::{Proxy, ProxyKind};
 use crate::client::response::Response as _;
 use crate::json::Verbatim;
@@ -271,7 +270,7 @@ fn read(proxy: &Arc<Proxy>, path: &str, sender: &SyncSender<Message>) -> Option<
     let send = |message| sender.send(message).ok();
     let fail = |cause| send(Message::Failed(Arc::clone(proxy), cause));
     loop {
-        let lines = match open(proxy, path) {
+        let lines = match proxy.admin().lines(path) {
             Ok(lines) => lines,
             Err(error) => return fail(explain_failure(error)),
         };
@@ -304,24 +303,10 @@ fn read(proxy: &Arc<Proxy>, path: &str, sender: &SyncSender<Message>) -> Option<
     }
 }
 
-/// An older waypoint or gateway reports no connections. It is asked for its requests, or for those of a method that none has.
-pub(crate) fn open(proxy: &Proxy, path: &str) -> Result<Lines, Error> {
-    proxy.admin().lines(path).or_else(|error| {
-        match path
-            .rsplit_once("&connections=")
-            .filter(|_| error.cause.contains("unknown parameter"))
-        {
-            Some((rest, "only")) => proxy.admin().lines(&format!("{rest}&method=NONE")),
-            Some((rest, _)) => proxy.admin().lines(rest),
-            None => Err(error),
-        }
-    })
-}
-
 fn explain_failure(Error { cause, .. }: Error) -> String {
     let has = |part: &str| cause.starts_with("HTTP/") && cause.contains(part);
-    if has(" 404 ") || has("unknown parameter") {
-        "it is too old for this command, or is not Culvert's".to_owned()
+    if has(" 404 ") {
+        "it is not Culvert's".to_owned()
     } else if has(" 429 ") {
         "it has reached its limit of open taps".to_owned()
     } else {

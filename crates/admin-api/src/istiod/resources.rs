@@ -2,7 +2,7 @@
 //! `/debug/config_dump`: the xDS resources of waypoints and gateways, as far as the dashboard shows them.
 //!
 //! The control plane renders resources by protobuf reflection, so these types are only read. A test in `istiod-lite`
-//! reads its rendering with them. Older versions write some messages as one line of text.
+//! reads its rendering with them.
 
 use std::collections::BTreeMap;
 
@@ -115,7 +115,6 @@ pub enum Backend {
         /// Why it has no destination.
         invalid: Option<String>,
     },
-    Text(String),
 }
 
 /// A port of a service that a route sends to.
@@ -148,13 +147,8 @@ pub struct PolicyRule {
     pub all_of: Vec<Vec<PolicyMatch>>,
 }
 
-/// An entry of a clause.
-#[derive(Debug, Deserialize)]
-#[serde(untagged)]
-pub enum PolicyMatch {
-    AllOf(Vec<Condition>),
-    Text(String),
-}
+/// An entry of a clause. It matches if all its conditions do.
+pub type PolicyMatch = Vec<Condition>;
 
 /// A condition on one attribute of a request.
 #[derive(Debug, Default, Deserialize)]

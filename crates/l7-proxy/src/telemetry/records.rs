@@ -101,11 +101,6 @@ fn mesh_tags(node: &serde_json::Value, labels: &MetricLabels) -> Vec<common::v1:
             to.app.as_ref().unwrap_or(&to.canonical_service),
         ),
         ("istio.destination_app_version", &to.canonical_revision),
-        // The names of release 0.2.
-        ("istio.downstream.workload", &from.workload),
-        ("istio.downstream.namespace", &from.namespace),
-        ("istio.upstream.workload", &to.workload),
-        ("istio.upstream.namespace", &to.namespace),
     ];
     let known = tags.into_iter().filter(|(_, value)| !value.is_empty());
     known.map(|(key, value)| string_attr(key, value)).collect()
