@@ -91,9 +91,6 @@ pub async fn start(
     let linkerd_values = Box::pin(linkerd::values::follow(&mut config, &cluster, &drain)).await?;
     let validity = Validity {
         max_age: config.stored_max_age,
-        valid_from: cluster
-            .inputs_valid_from(&deployed, &config.ca.state_dir)
-            .await,
     };
     let (input_writer, restored) = InputWriter::open(storage, validity, &config).await;
     let unknown_inputs = Arc::new(UnknownInputs::default());

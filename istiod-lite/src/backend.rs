@@ -4,7 +4,7 @@
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime};
+use std::time::Duration;
 
 use anyhow::Context as _;
 use cluster::k8s_openapi::api::core::v1::ConfigMap;
@@ -25,7 +25,6 @@ use crate::controllers::leader;
 use crate::controllers::leader::Leadership;
 use crate::controllers::status::field_manager;
 use crate::first_release::FirstRelease;
-use crate::inputs::rollback;
 
 /// The subdirectory of the state directory that keeps the last valid version of each manifest file.
 const SAVED_MANIFESTS: &str = "last-valid-manifests";
@@ -212,18 +211,6 @@ impl ClusterBackend {
                 ))
             }
         }
-    }
-
-    /// When a release that stores no inputs last took over. Waits for the API server.
-    pub(crate) async fn inputs_valid_from(
-        &self,
-        installation: &Installation,
-        state: &Path,
-    ) -> SystemTime {
-        let Self::ApiServer { client, .. } = self else {
-            return rollback::valid_from_directory(&state.join(SAVED_MANIFESTS));
-        };
-        rollback::valid_from_lease(&leader_lease(client, installation).await.unwrap_or_default())
     }
 
     /// Waits for the API server. Call it before the CA is opened and before the election.

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Tells an installation that began with this release from one that was upgraded, which keeps its earlier defaults.
+//! Tells an installation that began after 0.1.0 from one that was upgraded from it, which keeps its earlier defaults.
 //!
 //! The replica that creates the leader's Lease annotates it. Without an API server, the first start leaves a file in the
 //! state directory.
@@ -9,9 +9,9 @@ use std::path::Path;
 use serde_json::Value;
 
 /// Its value lists the features that are on by default.
-const ANNOTATION: &str = "culvert.io/default-features";
+pub(crate) const ANNOTATION: &str = "culvert.io/default-features";
 const MARKER_FILE: &str = "default-features";
-const FEATURES: &str = "ingress,single-waypoint";
+pub(crate) const FEATURES: &str = "ingress,single-waypoint";
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum FirstRelease {
@@ -47,13 +47,6 @@ impl FirstRelease {
     }
 }
 
-/// Adds the annotation to those of a Lease that is being created.
-pub(crate) fn annotate(before: &Value, annotations: &mut Value) {
-    if before.is_null() {
-        annotations[ANNOTATION] = FEATURES.into();
-    }
-}
-
 #[cfg(test)]
 mod format_v3;
 
@@ -64,15 +57,14 @@ mod tests {
     use super::*;
 
     #[test]
-    fn only_a_lease_that_this_release_has_created_marks_a_new_installation() {
-        for (before, expected) in [
+    fn only_a_lease_without_the_annotation_marks_an_upgraded_installation() {
+        let annotated = json!({"metadata": {"annotations": {ANNOTATION: FEATURES}}});
+        for (lease, expected) in [
             (Value::Null, FirstRelease::This),
+            (annotated, FirstRelease::This),
             (json!({"spec": {}}), FirstRelease::Earlier),
         ] {
-            assert_eq!(FirstRelease::by_lease(&before), expected);
-            let mut after = json!({"metadata": {"annotations": {}}});
-            annotate(&before, &mut after["metadata"]["annotations"]);
-            assert_eq!(FirstRelease::by_lease(&after), expected);
+            assert_eq!(FirstRelease::by_lease(&lease), expected);
         }
     }
 

@@ -13,7 +13,6 @@ pub(crate) mod exchange;
 mod format;
 #[cfg(test)]
 mod format_v3;
-pub(crate) mod rollback;
 pub(crate) mod sealed;
 pub(crate) mod storage;
 

@@ -98,16 +98,13 @@ fn is_before(deadline: Option<Instant>) -> bool {
     deadline.is_some_and(|deadline| Instant::now() < deadline)
 }
 
-/// The annotations that a candidate writes as it acquires a Lease. It gets the Lease as it was, which is null if there
-/// was none, and the new `leaseTransitions`.
-pub type Annotate = fn(&Value, i32) -> Value;
-
 /// One candidate's part in an election.
 #[derive(Debug)]
 pub struct Election {
     lease: LeaseClient,
     observed: ObservedLease,
-    annotate: Option<Annotate>,
+    /// The key and value that a Lease gets if this candidate creates it.
+    annotation: Option<(&'static str, &'static str)>,
     deadline: watch::Sender<Option<Instant>>,
 }
 
@@ -118,17 +115,17 @@ impl Election {
         let election = Self {
             lease: LeaseClient::new(client, spec),
             observed: ObservedLease::default(),
-            annotate: None,
+            annotation: None,
             deadline,
         };
         (election, Leadership(receiver))
     }
 
-    /// Annotates the Lease in the write that acquires it.
+    /// Annotates the Lease if this candidate creates it.
     #[must_use]
-    pub fn with_annotations(self, annotate: Annotate) -> Self {
-        let annotate = Some(annotate);
-        Self { annotate, ..self }
+    pub fn with_annotation_on_creation(self, key: &'static str, value: &'static str) -> Self {
+        let annotation = Some((key, value));
+        Self { annotation, ..self }
     }
 
     /// Runs until `stop`, then releases the Lease so that another candidate can take over at once. After each attempt,
@@ -171,16 +168,15 @@ impl Election {
     /// Tries to acquire or renew the Lease. Returns whether this replica holds it.
     async fn try_acquire(&mut self) -> Result<bool, RequestError> {
         let object = self.lease.get_object().await?;
-        let record = object.clone().map(LeaseRecord::from_json).transpose()?;
+        let record = object.map(LeaseRecord::from_json).transpose()?;
         let action =
             self.observed
                 .decide(&self.lease.spec.identity, record.as_ref(), Instant::now());
         let written = match (&action, &record) {
             (LeaseAction::Acquire { transitions }, _) => {
                 let mut patch = self.lease.acquisition(*transitions);
-                if let Some(annotate) = self.annotate {
-                    let before = object.unwrap_or_default();
-                    patch["metadata"]["annotations"] = annotate(&before, *transitions);
+                if let (Some((key, value)), None) = (self.annotation, &record) {
+                    patch["metadata"]["annotations"][key] = value.into();
                 }
                 self.lease.write(record.as_ref(), patch).await
             }

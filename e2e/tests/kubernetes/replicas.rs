@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! What replicas of the control plane learn from each other during an outage, and from the Lease after a rollback.
+//! What replicas of the control plane learn from each other during an outage.
 
 use std::io::{Read as _, Write as _};
 use std::time::{SystemTime, UNIX_EPOCH};
@@ -7,7 +7,6 @@ use std::time::{SystemTime, UNIX_EPOCH};
 use anyhow::{Context as _, Result};
 use base64::Engine as _;
 use base64::prelude::BASE64_STANDARD;
-use cluster::k8s_openapi::jiff::Timestamp;
 use e2e::control_plane::ControlPlane;
 use e2e::control_plane::client::{ClientFactory, XdsClient};
 use e2e::kubernetes::Cluster;
@@ -79,22 +78,6 @@ async fn a_follower_stores_keys_that_are_newer_than_the_leaders() -> Result<()> 
     cluster.put(&stale).await?;
     let is_current = |map: &Value| stored_text(map).is_ok_and(|text| text.contains("current-key"));
     wait_for(&cluster, &stale, is_current).await.map(drop)
-}
-
-#[tokio::test(flavor = "multi_thread")]
-async fn keys_are_not_used_after_a_leader_that_stored_none() -> Result<()> {
-    let mut released = lease();
-    let acquired = format!("{:.6}", Timestamp::now());
-    released["metadata"]["annotations"] = json!({"culvert.io/stores-inputs": "0"});
-    released["spec"] = json!({"leaseTransitions": 1, "acquireTime": acquired});
-    let cluster = cluster_with(&[rule(), released, stored_jwks("revoked-key", 3600)?]).await?;
-    let plane = replica(&cluster, Replica::A, "").await?;
-    wait_for_problem(&plane, "a proxy that has none yet").await?;
-
-    let expected =
-        json!({"culvert.io/stores-inputs": "2", "culvert.io/inputs-valid-from": acquired});
-    let is_annotated = |lease: &Value| lease["metadata"]["annotations"] == expected;
-    wait_for(&cluster, &lease(), is_annotated).await.map(drop)
 }
 
 /// Subscribes as the gateway pod, which has the key pair `shop/served`.

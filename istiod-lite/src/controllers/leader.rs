@@ -10,7 +10,7 @@ use ops::shutdown::DrainSignal;
 use tokio::task::JoinHandle;
 
 use crate::controllers::istiod_detector::IstiodDetector;
-use crate::inputs::rollback;
+use crate::first_release;
 
 /// The name of the default revision's Lease.
 pub(crate) const LEASE_NAME: &str = "istiod-lite-leader";
@@ -70,11 +70,8 @@ pub(crate) fn campaign(
         times,
     };
     let (election, lease) = Election::new(client, spec);
-    let election = election.with_annotations(|before, transitions| {
-        let mut annotations = rollback::lease_annotations(before, transitions);
-        crate::first_release::annotate(before, &mut annotations);
-        annotations
-    });
+    let election =
+        election.with_annotation_on_creation(first_release::ANNOTATION, first_release::FEATURES);
     let running = election.run(async move { drain.requested().await }, |is_leader| {
         metrics::gauge!("culvert_leader").set(f64::from(u8::from(is_leader)));
     });

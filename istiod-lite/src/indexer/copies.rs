@@ -161,7 +161,7 @@ impl CopyKeeper {
                     let is_newest = newest
                         .get(&value.input)
                         .is_none_or(|other| other.read_at < value.read_at);
-                    if is_newest && validity.check(&value).is_ok() {
+                    if is_newest && validity.allows(&value) {
                         newest.insert(value.input.clone(), value);
                     }
                 }

@@ -2,18 +2,16 @@
 //! Storage format version 3: the stored inputs and a proxy's sealed copy. See `tests/fixtures/v3/README.md`.
 
 use std::path::{Path, PathBuf};
-use std::time::{Duration, SystemTime, UNIX_EPOCH};
+use std::time::{Duration, SystemTime};
 
 use aws_lc_rs::aead::LessSafeKey;
 use ca::signing::{Ca, CertLifetimes};
-use cluster::k8s_openapi::jiff::Timestamp;
 use model::Mesh;
 use model::index::Index;
 use model::index::remote::Update;
-use serde_json::Value;
 
 use super::storage::{Document, Location, Storage, Validity};
-use super::{StoredInput, rollback, sealed};
+use super::{StoredInput, sealed};
 
 fn path(relative: &str) -> PathBuf {
     Path::new(env!("CARGO_MANIFEST_DIR")).join(relative)
@@ -22,7 +20,6 @@ fn path(relative: &str) -> PathBuf {
 async fn load(directory: &str, document: Document) -> Vec<StoredInput> {
     let validity = Validity {
         max_age: Duration::MAX,
-        valid_from: UNIX_EPOCH,
     };
     let location = Location::Directory(path("tests/fixtures/v3").join(directory));
     Storage::new(location, document, validity).load().await
@@ -111,28 +108,4 @@ async fn a_copy_that_the_release_sealed_is_opened() {
 
     assert_eq!(opened.input, expected.input);
     assert_eq!(opened.value, expected.value);
-}
-
-fn time(text: &str) -> SystemTime {
-    text.parse::<Timestamp>().unwrap().into()
-}
-
-#[test]
-fn the_state_directory_says_from_when_inputs_are_valid() {
-    let directory = path("tests/fixtures/v3/two-networks/last-valid-manifests");
-    assert_eq!(
-        rollback::valid_from_directory(&directory),
-        time("2027-01-02T14:56:51.705402543Z")
-    );
-}
-
-#[test]
-fn the_lease_shows_a_later_leader_that_stores_nothing() {
-    let mut lease: Value =
-        serde_json::from_str(include_str!("../../tests/fixtures/v3/lease.json")).unwrap();
-    assert_eq!(rollback::valid_from_lease(&lease), UNIX_EPOCH);
-
-    lease["spec"]["leaseTransitions"] = 9.into();
-    let acquired = time(lease["spec"]["acquireTime"].as_str().unwrap());
-    assert_eq!(rollback::valid_from_lease(&lease), acquired);
 }

@@ -19,7 +19,7 @@ use serde_json::{Value, json};
 use tokio::time::Instant;
 
 use super::format::{self, Owner, StoredInput};
-use super::{Input, InputKind, UnknownInputs};
+use super::{Input, UnknownInputs};
 use crate::api_reads;
 
 const KEY: &str = "inputs.pb.gz";
@@ -80,30 +80,11 @@ impl Hash for InputValue {
 #[derive(Debug, Clone, Copy)]
 pub(crate) struct Validity {
     pub(crate) max_age: Duration,
-    /// When a release that stores nothing last took over.
-    pub(crate) valid_from: SystemTime,
-}
-
-/// Why a value of another replica is not used.
-#[derive(Debug, thiserror::Error)]
-pub(crate) enum Outdated {
-    #[error("it is older than STORED_INPUT_MAX_AGE")]
-    Expired,
-    #[error("a release that does not store it has run since")]
-    RolledBack,
 }
 
 impl Validity {
-    pub(crate) fn check(self, stored: &StoredInput) -> Result<(), Outdated> {
-        // Old endpoints are safer than none, whose addresses would get plaintext.
-        let outlasts_rollback = stored.input.kind == InputKind::RemoteCluster;
-        if stored.read_at.elapsed().unwrap_or_default() > self.max_age {
-            Err(Outdated::Expired)
-        } else if stored.read_at < self.valid_from && !outlasts_rollback {
-            Err(Outdated::RolledBack)
-        } else {
-            Ok(())
-        }
+    pub(crate) fn allows(self, stored: &StoredInput) -> bool {
+        stored.read_at.elapsed().unwrap_or_default() <= self.max_age
     }
 
     /// How often the time of unchanged values is renewed.
@@ -176,11 +157,11 @@ impl Storage {
 
         let mut inputs = inputs.unwrap_or_default();
         inputs.retain(|stored| {
-            let validity = self.validity.check(stored);
-            if is_new && let Err(reason) = &validity {
-                tracing::warn!(input = %stored.input, %reason, "a stored input is not used");
+            let is_valid = self.validity.allows(stored);
+            if is_new && !is_valid {
+                tracing::warn!(input = %stored.input, "a stored input is older than STORED_INPUT_MAX_AGE, and is not used");
             }
-            validity.is_ok()
+            is_valid
         });
         inputs
     }
@@ -337,20 +318,13 @@ pub(super) fn owners(values: Values, unknown: &UnknownInputs) -> Vec<Owner> {
 #[cfg(test)]
 mod tests {
     use super::*;
+    use crate::inputs::InputKind;
 
     const HOUR: Duration = Duration::from_secs(3600);
 
     fn storage(directory: &tempfile::TempDir, max_age: Duration) -> Storage {
         let location = Location::Directory(directory.path().to_owned());
-        let valid_from = SystemTime::UNIX_EPOCH;
-        Storage::new(
-            location,
-            Document::Keys,
-            Validity {
-                max_age,
-                valid_from,
-            },
-        )
+        Storage::new(location, Document::Keys, Validity { max_age })
     }
 
     #[tokio::test]

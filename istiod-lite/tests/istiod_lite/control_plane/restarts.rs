@@ -329,22 +329,6 @@ async fn a_rule_that_was_deleted_during_a_restart_takes_no_keys_from_an_old_copy
     ));
 }
 
-#[tokio::test(flavor = "multi_thread")]
-async fn keys_from_before_a_rollback_are_not_used() {
-    let (mut server, mut proxy, _) = with_stored_jwks().await;
-    // An older release removes the files there that it does not know.
-    let marker = server.state("last-valid-manifests/inputs-valid-from.keep");
-    server
-        .restart_after(|_| fs::remove_file(marker).expect("removed"))
-        .await;
-
-    proxy.connect(&server).await;
-    assert!(!has_text(
-        &new_waypoint(&server).await.next().await,
-        "revoked-key"
-    ));
-}
-
 /// A proxy that knows a remote pod, whose cluster can no longer be read.
 async fn with_lost_cluster() -> (TestServer, Proxy, ApiServer) {
     let web = service("web", "10.96.0.10", "true");

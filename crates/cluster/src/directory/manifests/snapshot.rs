@@ -2,8 +2,7 @@
 //! On-disk snapshots of the last valid objects of each manifest file, for use after a restart.
 //!
 //! Each manifest file has one snapshot, named by a hash of its path. Each line is a kind, a space and an object as
-//! JSON. The kinds that the first release cannot load are in a second file beside it, Linkerd's in a third,
-//! NetworkPolicies and UDPRoutes in a fourth, and EnvoyFilters in a fifth. Secrets are never saved.
+//! JSON. Secrets are never saved. Format versions 2 to 4 have some kinds in further files, which the next save removes.
 //! Two more files hold the precedence of duplicate definitions, and the names of the unreadable manifests.
 //! Only the owner can read the files.
 
@@ -25,18 +24,14 @@ pub(super) type Precedence = BTreeMap<String, Vec<String>>;
 /// The paths of the snapshots that exist.
 pub(super) type Listing = HashSet<OsString>;
 
-const FILES_PER_SNAPSHOT: usize = 5;
-
-/// Which file of a snapshot holds a kind. A release cannot load a file with a kind that it does not save.
-fn file_of(kind: Kind) -> Option<usize> {
-    match kind {
-        Kind::ListenerSet | Kind::IstioGateway => Some(1),
-        _ if kind.is_linkerd() => Some(2),
-        Kind::NetworkPolicy | Kind::UDPRoute => Some(3),
-        Kind::EnvoyFilter | Kind::CiliumNetworkPolicy => Some(4),
-        // The other advisory kinds enforce nothing.
-        _ => Kind::ALL.contains(&kind).then_some(0),
-    }
+/// The other advisory kinds enforce nothing.
+fn is_saved(kind: Kind) -> bool {
+    Kind::ALL.contains(&kind)
+        || kind.is_linkerd()
+        || matches!(
+            kind,
+            Kind::NetworkPolicy | Kind::UDPRoute | Kind::EnvoyFilter | Kind::CiliumNetworkPolicy
+        )
 }
 
 #[derive(Debug)]
@@ -85,31 +80,25 @@ impl SnapshotStore {
         listing: Option<&Listing>,
         objects: impl Iterator<Item = (Kind, &'o PackedObject)>,
     ) -> io::Result<()> {
-        let mut texts = [const { Vec::new() }; FILES_PER_SNAPSHOT];
-        for (kind, object) in objects {
-            let Some(text) = file_of(kind).map(|file| &mut texts[file]) else {
-                continue;
-            };
+        let mut text = Vec::new();
+        for (kind, object) in objects.filter(|(kind, _)| is_saved(*kind)) {
             write!(text, "{kind} ")?;
             text.extend_from_slice(&object.json());
             text.push(b'\n');
         }
-        let paths = self.paths(manifest);
-        let mut files = paths.iter().zip(&texts);
-        let written = files.try_for_each(|(path, text)| {
-            if listing.is_none_or(|listing| listing.contains(path.as_os_str())) {
-                self.write(path, text)
-            } else if text.is_empty() {
-                Ok(())
-            } else {
-                self.replace(path, text)
-            }
-        });
-        if written.is_err() {
-            // A part of a snapshot must not pass for a whole one.
-            paths.iter().try_for_each(|path| remove(path))?;
-        }
-        written
+
+        let may_exist = |path: &Path| listing.is_none_or(|all| all.contains(path.as_os_str()));
+        let [path, further @ ..] = self.paths(manifest);
+        let written = if may_exist(&path) {
+            self.write(&path, &text)
+        } else if text.is_empty() {
+            Ok(())
+        } else {
+            self.replace(&path, &text)
+        };
+
+        let mut further = further.iter().filter(|path| may_exist(path));
+        further.try_for_each(|path| remove(path)).and(written)
     }
 
     /// The saved precedence. It is empty if there is none, or if it is damaged.
@@ -187,10 +176,7 @@ impl SnapshotStore {
             .chain([self.precedence_path(), self.unreadable_path()])
             .filter_map(|path| all.take(path.as_os_str()))
             .collect();
-        let others = all.into_iter().map(PathBuf::from);
-        let others = others
-            .filter(|path| path.extension() != Some("keep".as_ref()))
-            .collect();
+        let others = all.into_iter().map(PathBuf::from).collect();
         Ok(Partition { wanted, others })
     }
 
@@ -209,8 +195,8 @@ impl SnapshotStore {
         fs::rename(&temporary, path)
     }
 
-    /// The files of a manifest's snapshot.
-    fn paths(&self, manifest: &Path) -> [PathBuf; FILES_PER_SNAPSHOT] {
+    /// The file of a manifest's snapshot, and the further ones of format versions 2 to 4.
+    fn paths(&self, manifest: &Path) -> [PathBuf; 5] {
         let first = self.path(manifest);
         [
             first.clone(),
@@ -229,7 +215,7 @@ impl SnapshotStore {
     }
 }
 
-/// The files of the snapshot directory, without the caller's own `*.keep`.
+/// The files of the snapshot directory.
 #[derive(Default)]
 struct Partition {
     wanted: Listing,
@@ -262,7 +248,7 @@ mod tests {
     use super::*;
 
     #[test]
-    fn later_kinds_are_saved_in_other_files_and_secrets_in_none() {
+    fn secrets_are_not_saved() {
         let directory = tempfile::tempdir().unwrap();
         let store = SnapshotStore::new(directory.path().to_owned(), PathBuf::new());
         let manifest = Path::new("a.yaml");
@@ -282,11 +268,6 @@ mod tests {
             .unwrap();
         store.retain([manifest].into_iter()).unwrap();
         assert_eq!(store.load(manifest).unwrap(), objects[..4]);
-        let first = fs::read_to_string(store.path(manifest)).unwrap();
-        assert!(
-            first.starts_with("Gateway {") && first.lines().count() == 1,
-            "{first}"
-        );
 
         store.store(manifest, None, std::iter::empty()).unwrap();
         assert_eq!(store.load(manifest), None);
