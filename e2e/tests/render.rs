@@ -561,7 +561,7 @@ fn a_side_by_side_install_shares_no_name_and_no_pod_with_istio() -> Result<()> {
             "{istio_selector}"
         );
     }
-    // The released behaviour, in which a revision does not change the object names.
+    // Without `sideBySide`, a revision does not change the object names.
     check(
         &["revision=culvert", "sideBySide=false"],
         &[(&format!("{ISTIOD}/args/3"), json!("--revision=culvert"))],

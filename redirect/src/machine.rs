@@ -225,7 +225,7 @@ fn apply(netns: &Netns, options: &Options) -> anyhow::Result<String> {
     }
 
     let applied = AppliedOptions::lock(netns);
-    program::apply_machine(netns, &host::plan(&plan)).context("installing the capture rules")?;
+    program::apply(netns, &host::plan(&plan)).context("installing the capture rules")?;
     apply_bridges(netns)?;
     if let Err(error) = applied.and_then(|applied| applied.write(&plan)) {
         report.push(format!(

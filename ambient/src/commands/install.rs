@@ -30,7 +30,6 @@ use chart::{NAMESPACE, VERSION};
 use clap::{Args, ValueEnum};
 
 use self::gateways::Gateways;
-use self::objects::Id;
 use self::plan::Plan;
 use self::record::Record;
 use self::values::ValueArgs;
@@ -209,16 +208,6 @@ fn execute(arguments: &Arguments, plan: &Plan) -> CommandResult {
     let gateways = is_awaited
         .then(|| Gateways::read(cluster, plan))
         .transpose()?;
-    prepare(cluster, plan, *timeout)?;
-    if is_awaited && plan.changes_version {
-        let findings = roll_out_all_but_agents(cluster, plan, *timeout)?;
-        if !check::is_healthy(&findings) {
-            return Ok(failure(
-                &findings,
-                "The node agents are not upgraded yet. `ambient check` has more details, and `ambient upgrade` applies the rest.",
-            ));
-        }
-    }
     apply(cluster, plan, *timeout)?;
     if arguments.no_wait {
         return Ok((
@@ -231,8 +220,7 @@ fn execute(arguments: &Arguments, plan: &Plan) -> CommandResult {
     verify(arguments, plan, gateways.as_ref())
 }
 
-/// Writes the record, and applies the CRDs.
-fn prepare(cluster: &Cluster, plan: &Plan, timeout: Duration) -> Result<(), Error> {
+fn apply(cluster: &Cluster, plan: &Plan, timeout: Duration) -> Result<(), Error> {
     note(format_args!(
         "applying {} CRDs and {} other objects",
         plan.crds.len(),
@@ -243,23 +231,7 @@ fn prepare(cluster: &Cluster, plan: &Plan, timeout: Duration) -> Result<(), Erro
     during.write(cluster)?;
 
     objects::apply(cluster, &plan.crds)?;
-    objects::wait_until_established(cluster, &plan.crds, timeout)
-}
-
-/// A node agent gives new pods to the ztunnel that connected last. If it restarted during a handover, that could be a
-/// ztunnel of 0.2.0 that no longer accepts connections. So the agents wait until the old ztunnels are gone.
-fn roll_out_all_but_agents(
-    cluster: &Cluster,
-    plan: &Plan,
-    timeout: Duration,
-) -> Result<Vec<Finding>, Error> {
-    let mut first = plan.objects.clone();
-    first.retain(|object| Id::of(object) != plan.agent());
-    objects::apply(cluster, &first)?;
-    Ok(rollout::wait(cluster, &first, timeout))
-}
-
-fn apply(cluster: &Cluster, plan: &Plan, timeout: Duration) -> Result<(), Error> {
+    objects::wait_until_established(cluster, &plan.crds, timeout)?;
     objects::apply(cluster, &plan.objects)?;
 
     let obsolete = Vec::from_iter(plan.obsolete.iter().map(|entry| entry.id.clone()));

@@ -141,11 +141,6 @@ impl Drop for Registration {
 }
 
 impl MovableTunnel {
-    /// Whether it is the inner tunnel of double HBONE.
-    pub fn is_inner(&self) -> bool {
-        self.is_inner
-    }
-
     /// Suspends the tunnel if it settles within `limit`. Cancelling the future may reset its connections.
     ///
     /// # Errors

@@ -167,30 +167,17 @@ async fn crds_accept_istio_samples_and_reject_invalid_fields() -> Result<()> {
 }
 
 #[tokio::test]
-async fn report_only_kinds_and_those_of_later_releases_need_no_list_permission() -> Result<()> {
-    let later = [
-        "trafficextensions",
-        "ingresses",
-        "ingressclasses",
-        "gatewaypolicies",
-    ];
+async fn report_only_kinds_need_no_list_permission() -> Result<()> {
     let mut objects = deploy::objects()?;
     for rules in objects
         .iter_mut()
         .filter_map(|object| object.get_mut("rules")?.as_array_mut())
     {
         rules.retain(|rule| rule["resources"] != json!(["networkpolicies"]));
-        for rule in rules.iter_mut() {
-            if let Some(resources) = rule["resources"].as_array_mut() {
-                resources.retain(|resource| later.iter().all(|name| resource != name));
-            }
-        }
-        rules.retain(|rule| rule["resources"] != json!([]));
     }
     let cluster = prepared_cluster(&objects).await?;
     for object in &objects {
         match crd_kind(object) {
-            Some(Kind::GatewayPolicy) => {}
             Some(_) => cluster.install_crd(object).await?,
             None => cluster.put(object).await?,
         }
@@ -215,8 +202,7 @@ async fn report_only_kinds_and_those_of_later_releases_need_no_list_permission()
         kubeconfig: &cluster.kubeconfig_for_pod(&istiod).await?,
         token: cluster.token(&ztunnel(), AUDIENCE).await?,
     };
-    let as_upgraded = [("ENABLE_KUBERNETES_INGRESS", "false")];
-    let plane = ControlPlane::start_with(&programs, cluster.dir(), source, &as_upgraded).await?;
+    let plane = ControlPlane::start_with(&programs, cluster.dir(), source, &[]).await?;
     let fixture = Fixture { plane, cluster };
     fixture
         .wait_served("Kubernetes//Pod/istio-system/istiod-0", true)
@@ -230,9 +216,8 @@ async fn report_only_kinds_and_those_of_later_releases_need_no_list_permission()
         page["findings"]
             .to_string()
             .contains("Sidecar istio-system/all")
-            && source.len() == 2
+            && source.len() == 1
             && is_unwatched("NetworkPolicy")
-            && is_unwatched("TrafficExtension")
     };
     fixture
         .wait_for_page("/debug/problems", is_reported)

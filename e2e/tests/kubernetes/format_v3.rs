@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Storage format version 3: the current CRDs accept the custom resources that 0.2.0 stored.
+//! Storage format version 3: the current CRDs accept the custom resources of that version.
 
 use std::fs;
 

@@ -70,7 +70,7 @@ sections:
     culvert_egress_violations_total: [counter, mode namespace, "`mode` is `deny` or `audit`. `namespace` is the client's."]
     culvert_ejected_endpoints: [gauge, "", ""]
     culvert_endpoint_ejections_total: [counter, "", ""]
-    culvert_handover_connections_drained_total: [counter, reason, "`unsupported`, `h2_engine`, `double_hbone`, `linkerd`, `unsettled` or `refused`; see [Upgrade](../upgrading.md#how-ztunnel-is-replaced)."]
+    culvert_handover_connections_drained_total: [counter, reason, "`unsupported`, `h2_engine`, `linkerd`, `unsettled` or `refused`; see [Upgrade](../upgrading.md#how-ztunnel-is-replaced)."]
     culvert_handover_connections_moved_total: [counter, "", "Each also counts as opened in the new process, whose byte counters start at the move."]
     culvert_handshakes_refused_total: [counter, reason, "Failed inbound TLS handshakes, also those whose log line is throttled. `gone`: the peer closed the connection. `refused_by_peer`: it sent an alert. `protocol`: ALPN mismatch. `incompatible`: no common TLS parameters. `misbehaved`: it violated TLS. `transport_header`: a Linkerd sidecar sent no valid one. `not_tls`, `timeout` and `other` are as named. The others concern its certificate: `no_certificate`, `bad_certificate`, `bad_signature`, `expired`, `not_valid_yet`, `revoked`, `unknown_issuer`, `no_identity`, `wrong_identity`, `trust_domain`."]
     culvert_linkerd_waypoint_bypasses_total: [counter, destination_service result, "`result` is `allowed` or `refused`; see [Linkerd](linkerd.md#sidecars-and-ambient-pods)."]

@@ -227,7 +227,7 @@ impl PodUpkeep {
         Ok(())
     }
 
-    /// Finds orphans that have no record, because another plugin or an earlier version has created their interface.
+    /// Finds orphans that have no record, because another plugin has created their interface.
     /// The agent may be unable to see such an interface, so the Pod must be gone too.
     async fn long_unseen(&mut self) -> anyhow::Result<Vec<AttachmentKey>> {
         let Some(pods) = self.pods.as_ref().filter(|pods| pods.is_listed()) else {

@@ -44,8 +44,6 @@ const MARK_TABLE: &str = "culvert-node-ports";
 
 /// systemd-networkd deletes the rules and routes of other programs, unless they have this protocol.
 const PROTOCOL: RouteProtocol = RouteProtocol::Kernel;
-/// The protocol of an earlier version's rules, which are replaced.
-const OLD_PROTOCOL: RouteProtocol = RouteProtocol::Static;
 
 /// A routing rule.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
@@ -69,7 +67,7 @@ impl Rule {
         }
     }
 
-    fn message(self, protocol: RouteProtocol) -> RuleMessage {
+    fn message(self) -> RuleMessage {
         use RuleAttribute::{Destination, FwMark, FwMask, Priority, Protocol, Source, Table};
         let main = Table(RouteHeader::RT_TABLE_MAIN.into());
         let mut message = RuleMessage::default();
@@ -100,7 +98,7 @@ impl Rule {
             }
         };
 
-        attributes.push(Protocol(protocol));
+        attributes.push(Protocol(PROTOCOL));
         header.action = RuleAction::ToTable;
         header.family = match family {
             Family::Ipv4 => AddressFamily::Inet,
@@ -109,8 +107,8 @@ impl Rule {
         message
     }
 
-    /// The rule and its protocol; `None` for a rule of another program.
-    fn parse(message: &RuleMessage) -> Option<(Self, RouteProtocol)> {
+    /// `None` for a rule of another program.
+    fn parse(message: &RuleMessage) -> Option<Self> {
         let (mut priority, mut from, mut to, mut table) = (0, None, None, 0);
         for attribute in &message.attributes {
             match *attribute {
@@ -136,15 +134,9 @@ impl Rule {
         };
 
         let lengths = |message: &RuleMessage| (message.header.src_len, message.header.dst_len);
-        let protocol = [PROTOCOL, OLD_PROTOCOL].into_iter().find(|protocol| {
-            let own = rule.message(*protocol);
-            lengths(&own) == lengths(message)
-                && own
-                    .attributes
-                    .iter()
-                    .all(|attribute| message.attributes.contains(attribute))
-        })?;
-        Some((rule, protocol))
+        let own = rule.message();
+        let is_present = |attribute| message.attributes.contains(attribute);
+        (lengths(&own) == lengths(message) && own.attributes.iter().all(is_present)).then_some(rule)
     }
 }
 
@@ -387,7 +379,7 @@ fn table(eni: &Eni) -> u32 {
 async fn add_rule(handle: &Handle, rule: Rule) -> io::Result<()> {
     match handle
         .rule()
-        .add(rule.message(PROTOCOL))
+        .add(rule.message())
         .execute()
         .await
         .map_err(failed(format!("adding the rule {rule:?}")))
@@ -411,15 +403,12 @@ async fn delete_rules(
                 Err(error) if netlink::is_errno(&error, libc::EAFNOSUPPORT) => continue,
                 messages => messages.map_err(failed("reading rules"))?,
             };
-        for (rule, protocol) in messages.iter().filter_map(Rule::parse) {
+        for rule in messages.iter().filter_map(Rule::parse) {
             if !is_stale(rule) {
-                if protocol == PROTOCOL {
-                    kept.insert(rule);
-                    continue;
-                }
-                add_rule(handle, rule).await?;
+                kept.insert(rule);
+                continue;
             }
-            let deleted = handle.rule().del(rule.message(protocol)).execute().await;
+            let deleted = handle.rule().del(rule.message()).execute().await;
             deleted.map_err(failed(format!("deleting the rule {rule:?}")))?;
             affected.insert(rule.pod());
         }

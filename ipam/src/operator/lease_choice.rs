@@ -32,17 +32,10 @@ async fn current(api: &Api, common: &Common) -> Result<&'static str, Obstacle> {
     if common.mode != Mode::None {
         return Ok(SHARED);
     }
-    match api
-        .get(
-            &DEPLOYMENTS,
-            &Key::new(&common.namespace, "cilium-operator"),
-        )
-        .await
-    {
-        Ok(Some(deployment)) if deployment["spec"]["replicas"] != 0 => {}
-        // The roles of an earlier version lack this right.
-        Err(error) if error.code() != Some(403) => return Err(error.into()),
-        _ => return Ok(SHARED),
+    let key = Key::new(&common.namespace, "cilium-operator");
+    let deployment = api.get(&DEPLOYMENTS, &key).await?;
+    if deployment.is_none_or(|deployment| deployment["spec"]["replicas"] == 0) {
+        return Ok(SHARED);
     }
 
     let config = api

@@ -89,15 +89,13 @@ impl IstiodDetector {
         let mut history = self.0.history.lock().await;
         let read = tokio::time::timeout(REQUEST_TIMEOUT, self.locks()).await;
         let read = read.unwrap_or_else(|_| Err(RequestError::Transport("timed out".to_owned())));
-        let (locks, error) = match read {
-            Ok((locks, forbidden)) => (Some(locks), forbidden),
-            Err(error) => (None, Some(error)),
-        };
-        if let Some(error) = error.as_ref().filter(|_| !history.failing) {
+        if let Err(error) = &read
+            && !history.failing
+        {
             tracing::warn!(%error, "istiod's leader locks cannot be read; a live istiod may go unnoticed");
         }
-        history.failing = error.is_some();
-        let Some(locks) = locks else { return };
+        history.failing = read.is_err();
+        let Ok(locks) = read else { return };
         let is_first = history.seen.is_none();
         let presence = history.observe(locks, Instant::now(), now());
         metrics::gauge!("culvert_istiod_live").set(f64::from(u8::from(presence.is_live())));
@@ -115,25 +113,16 @@ impl IstiodDetector {
         }
     }
 
-    /// Returns the locks, and the 403 error if some are forbidden: the Role of an earlier release cannot list Leases.
-    async fn locks(&self) -> Result<(Vec<LeaderLock>, Option<RequestError>), RequestError> {
+    async fn locks(&self) -> Result<Vec<LeaderLock>, RequestError> {
         let (client, namespace) = (&self.0.client, &self.0.namespace);
         let leases = format!("/apis/coordination.k8s.io/v1/namespaces/{namespace}/leases");
         let config_map = format!("/api/v1/namespaces/{namespace}/configmaps/{CONFIG_MAP_LOCK}");
-        let mut forbidden = None;
-        let mut allowed = |result: Result<Option<Value>, RequestError>| match result {
-            Err(error) if error.code() == Some(403) => {
-                forbidden = Some(error);
-                Ok(Value::Null)
-            }
-            result => result.map(Option::unwrap_or_default),
-        };
-        let leases = allowed(get(client, &leases).await)?;
-        let config_map = allowed(get(client, &config_map).await)?;
+        let leases = get(client, &leases).await?.unwrap_or_default();
+        let config_map = get(client, &config_map).await?.unwrap_or_default();
         let leases = leases["items"].as_array().into_iter().flatten();
         let locks = leases.filter_map(LeaderLock::from_lease);
         let locks = locks.chain(LeaderLock::from_config_map(&config_map));
-        Ok((locks.collect(), forbidden))
+        Ok(locks.collect())
     }
 }
 

@@ -8,7 +8,7 @@ use std::time::SystemTime;
 
 use admin_api::istiod::Stream;
 use ca::authenticate::Caller;
-use model::output::xds::{Rejections, ResourceType};
+use model::output::xds::Rejections;
 use parking_lot::Mutex;
 use tokio::sync::Notify;
 
@@ -145,17 +145,10 @@ impl Connections {
         }
     }
 
-    /// Whether a node's ztunnel is connected that is not Culvert's. The first release sends no version, but like all later
-    /// ones subscribes to connection logs before it accepts a response.
+    /// Whether a node's ztunnel is connected that is not Culvert's.
     pub fn has_istio_ztunnel(&self) -> bool {
         self.open.lock().values().any(|stream| {
-            let type_report = |kind: ResourceType| stream.state.types.get(kind.label());
-            stream.role == ClientRole::NodeProxy
-                && stream.client.culvert_version.is_none()
-                && type_report(ResourceType::Authorization)
-                    .is_some_and(|report| report.acked_generation > 0)
-                && type_report(ResourceType::ConnectionLogs)
-                    .is_some_and(|report| report.subscribed.is_empty())
+            stream.role == ClientRole::NodeProxy && stream.client.culvert_version.is_none()
         })
     }
 

@@ -25,7 +25,7 @@ pub struct NodeMetadata {
     pub cluster_id: Option<String>,
     /// Its `ISTIO_VERSION`.
     pub istio_version: Option<String>,
-    /// Its `CULVERT_VERSION`, which the first release does not send.
+    /// Its `CULVERT_VERSION`, which Istio's proxies do not send.
     pub culvert_version: Option<String>,
     /// Its `WASM_MODULE_SOURCE`.
     pub module_source: ModuleSource,

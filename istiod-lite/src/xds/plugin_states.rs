@@ -48,16 +48,14 @@ impl ClientStates {
     }
 
     /// The state of each of `plugins`, which are those of the proxy's gateway. Its reports on others do not count. `None`
-    /// while it is unknown whether the proxy knows plugins.
+    /// until it has subscribed to plugins.
     pub(super) fn reports(
         &self,
         session: &Session,
         caller: &Caller,
         plugins: &ResourceTable,
     ) -> Option<LoadReports> {
-        let knows_plugins = session.subscribes_to(ResourceType::Plugin);
-        // A proxy sends all its subscriptions before its first ACK.
-        if !knows_plugins && !session.has_acked(ResourceType::Waypoint) {
+        if !session.subscribes_to(ResourceType::Plugin) {
             return None;
         }
         let mut reports = LoadReports::default();
@@ -65,10 +63,6 @@ impl ClientStates {
             let version = plugin.version.to_string();
             let reported = self.0.get(&**name).filter(|state| state.version == version);
             let (state, reason) = match reported.map(|state| (state.state(), &*state.reason)) {
-                _ if !knows_plugins => (
-                    LoadState::Unsupported,
-                    "this version of the proxy does not run plugins",
-                ),
                 _ if session.plugin_access() == KeyAccess::Denied => (
                     LoadState::Failed,
                     "it does not run as its Gateway's service account (see the annotation gateway.istio.io/service-account)",

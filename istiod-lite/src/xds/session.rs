@@ -162,11 +162,6 @@ impl Session {
         (secrets.generation > 0).then(|| missing.collect())
     }
 
-    /// Whether the client has accepted a response of a type.
-    pub(super) fn has_acked(&self, kind: ResourceType) -> bool {
-        self.subscriptions[kind as usize].report.acked_generation > 0
-    }
-
     /// Whether the client has subscribed to a type.
     pub fn subscribes_to(&self, kind: ResourceType) -> bool {
         self.subscriptions[kind as usize].interest.is_some()

@@ -774,7 +774,7 @@ async fn a_policy_behind_a_waypoint_is_marked_while_istios_ztunnel_would_decide_
         let is_marked = || Some(fs::read_to_string(&file).ok()?.contains(CONDITION));
         eventually(async || is_marked().filter(|marked| *marked == expected)).await;
     };
-    // Like Istio's ztunnel, it subscribes only to addresses and policies.
+    // Like Istio's ztunnel, it sends no `CULVERT_VERSION`.
     let connect = async || {
         let mut stream = server.discover().await;
         stream.subscribe(&[]).await;

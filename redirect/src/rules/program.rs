@@ -170,14 +170,6 @@ pub fn remove(netns: &Netns) -> Result<(), ProgramError> {
     })
 }
 
-/// Applies a machine's plan, and removes the routing that earlier releases gave a machine.
-pub fn apply_machine(netns: &Netns, plan: &PodPlan) -> Result<(), ProgramError> {
-    apply(netns, plan)?;
-    in_netns(netns, || {
-        Ok(routes::remove_if_selected(&FAMILIES.map(plan::routing))?)
-    })
-}
-
 /// Creates a machine's table for bridges again, so that its hooks are newer than those of `br_netfilter`, and adds the routes of new
 /// interfaces. Returns whether the machine is captured; if not, nothing is changed.
 pub fn apply_bridges(netns: &Netns, table: Table) -> Result<bool, ProgramError> {
@@ -214,12 +206,11 @@ pub fn running_tunnel_ports(netns: &Netns) -> Result<Option<TunnelPorts>, Progra
     })
 }
 
-/// Removes the rules of this and of earlier releases from a machine, and nothing else.
+/// Removes the mesh's rules from a machine, and nothing else.
 pub fn remove_machine(netns: &Netns) -> Result<(), ProgramError> {
     in_netns(netns, || {
         nftables::remove(&[&POD_TABLES[..], &[BRIDGES_TABLE]].concat())?;
-        routes::remove(&FAMILIES.map(plan::machine_routing))?;
-        Ok(routes::remove_if_selected(&FAMILIES.map(plan::routing))?)
+        Ok(routes::remove(&FAMILIES.map(plan::machine_routing))?)
     })
 }
 

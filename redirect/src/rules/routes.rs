@@ -71,21 +71,6 @@ pub fn apply_if_selected(routing: &[Routing]) -> Result<(), RouteError> {
     })
 }
 
-/// Like [`remove`], but only where the rule exists. Without it, the same route in that table is another program's.
-pub fn remove_if_selected(routing: &[Routing]) -> Result<(), RouteError> {
-    with_rtnetlink(async |handle| {
-        for routing in routing {
-            match find_rules(&handle, *routing).await {
-                Ok(rules) if rules.is_empty() => {}
-                Ok(_) => remove_family(&handle, *routing).await?,
-                Err(error) if error.is_absent_family() => {}
-                Err(error) => return Err(error),
-            }
-        }
-        Ok(())
-    })
-}
-
 /// What other programs have set up that would interfere with a [`Routing`].
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 pub enum RouteConflict {

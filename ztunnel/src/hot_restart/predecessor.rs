@@ -71,7 +71,7 @@ impl Predecessor {
         self.pid
     }
 
-    /// Whether it had a valid certificate of this identity when this process started. Releases up to 0.2.0 report none.
+    /// Whether it had a valid certificate of this identity when this process started.
     pub(crate) fn has_certificate(&self, identity: &SpiffeId) -> bool {
         self.certified.contains(&wire::identity_hash(identity))
     }

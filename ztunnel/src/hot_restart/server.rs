@@ -12,7 +12,6 @@ use std::time::Duration;
 
 use capture::NetnsId;
 use capture::seqpacket::{SeqPacket, SeqPacketListener};
-use futures_util::FutureExt as _;
 use futures_util::future::OptionFuture;
 use mesh::PodUid;
 use ops::shutdown::DrainSignal;
@@ -24,9 +23,6 @@ use tracing::{error, info, warn};
 use super::NamedSockets;
 use super::wire::{self, HandoverError, HandoverRequest, malformed};
 
-/// How long a terminating process waits for a connected successor to start serving. A successor of 0.2.0 or earlier
-/// becomes ready just before that, which may cause the termination in a rollout.
-const TERMINATION_GRACE: Duration = Duration::from_secs(1);
 /// The probation of a successor in the same network namespace, unless one is configured.
 const DEFAULT_PROBATION: Duration = Duration::from_secs(10);
 
@@ -112,7 +108,7 @@ impl HandoverServer {
             let result = tokio::select! {
                 biased;
                 result = self.serve_successor(&channel, source, terminating) => result,
-                () = terminating.requested().then(|()| sleep(TERMINATION_GRACE)) => return None,
+                () = terminating.requested() => return None,
                 never = reject_others(&self.listener) => match never {},
             };
             match result {

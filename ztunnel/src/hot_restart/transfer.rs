@@ -40,7 +40,6 @@ pub(crate) enum DrainReason {
     /// The processes have different state versions, or one of them does not move connections.
     Unsupported,
     H2Engine,
-    DoubleHbone,
     /// Linkerd's mutual TLS, whose session state cannot be exported.
     Linkerd,
     /// It was still being opened or reset at the deadline, or another stream of its tunnel was.
@@ -50,10 +49,9 @@ pub(crate) enum DrainReason {
 }
 
 impl DrainReason {
-    const ALL: [Self; 6] = [
+    const ALL: [Self; 5] = [
         Self::Unsupported,
         Self::H2Engine,
-        Self::DoubleHbone,
         Self::Linkerd,
         Self::Unsettled,
         Self::Refused,
@@ -64,7 +62,6 @@ impl DrainReason {
         match self {
             Self::Unsupported => "unsupported",
             Self::H2Engine => "h2_engine",
-            Self::DoubleHbone => "double_hbone",
             Self::Linkerd => "linkerd",
             Self::Unsettled => "unsettled",
             Self::Refused => "refused",

@@ -28,8 +28,6 @@ pub(super) struct Plan {
     pub(super) record: Record,
     pub(super) settings: Settings,
     pub(super) is_upgrade: bool,
-    /// Whether the earlier run installed another version.
-    pub(super) changes_version: bool,
 }
 
 #[derive(Deserialize)]
@@ -101,7 +99,6 @@ impl Plan {
             lookup: lookup(cluster.clone()),
         };
         let mut plan = Self::render(values, target)?;
-        plan.changes_version = earlier.is_some_and(|record| record.version != VERSION);
         plan.compare(cluster, earlier.map_or(&[], |record| &record.objects))?;
         plan.crds = crds::of_chart(cluster, plan.crds)?;
         plan.crds
@@ -145,7 +142,6 @@ impl Plan {
             record,
             settings,
             is_upgrade,
-            changes_version: false,
         };
         for manifest in manifests {
             for mut object in chart::documents(&manifest.yaml)? {
@@ -206,15 +202,10 @@ impl Plan {
         }
     }
 
-    /// The node agent's DaemonSet.
-    pub(super) fn agent(&self) -> Id {
-        let name = format!("istio-cni-node{}", self.settings.suffix);
-        Id::new("apps/v1", "DaemonSet", chart::NAMESPACE, &name)
-    }
-
     /// The pod template of the node agent.
     pub(super) fn agent_template(&self) -> &Value {
-        let id = self.agent();
+        let name = format!("istio-cni-node{}", self.settings.suffix);
+        let id = Id::new("apps/v1", "DaemonSet", chart::NAMESPACE, &name);
         let agent = self.objects.iter().find(|object| Id::of(object) == id);
         &agent.expect("broken invariant: the chart has a node agent")["spec"]["template"]
     }

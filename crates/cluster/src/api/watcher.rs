@@ -105,27 +105,11 @@ impl Subscriber for KindWatcher {
 
     /// Reports the error if failures have outlasted the grace period.
     async fn on_failure(&mut self, error: RequestError, since: Instant) -> Retry {
-        // An older installation's role may lack this kind, and must still start.
-        let is_optional = error.code() == Some(403)
-            && matches!(
-                self.spec.kind,
-                Kind::EnvoyFilter | Kind::TrafficExtension | Kind::UDPRoute
-            )
-            && has_earlier_role(&self.client).await;
-        if is_optional && !self.synced {
-            self.send_empty_list().await;
-        }
-
         if since.elapsed() > FAILURE_GRACE_PERIOD {
             let problem = if self.spec.is_advisory() {
                 (
                     Severity::Warning,
                     format!("can't be watched, so it is not checked: {error}"),
-                )
-            } else if is_optional {
-                (
-                    Severity::Warning,
-                    format!("can't be watched, so new objects are not applied: {error}"),
                 )
             } else {
                 (
@@ -206,23 +190,6 @@ async fn get(client: &Client, path: &str, accept: &str) -> Result<Bytes, Request
         .body(Vec::new())
         .expect("broken invariant: discovery paths are constants");
     client.read(request, MAX_DISCOVERY_BYTES).await
-}
-
-/// Whether the manifests are those of an earlier release: Services can be listed, but GatewayPolicies are neither permitted
-/// nor installed. Any other 403 is an outage, which must not remove objects.
-async fn has_earlier_role(client: &Client) -> bool {
-    let failure = async |path: String| get(client, &path, "application/json").await.err();
-    let group = |kind: Kind| group_path(kind, kind.versions().first().copied().unwrap_or_default());
-    let list = |kind: Kind| format!("{}/{}?limit=1", group(kind), kind.plural());
-
-    // In this order, a role that is restored meanwhile is not taken for an earlier one.
-    failure(list(Kind::Service)).await.is_none()
-        && failure(list(Kind::GatewayPolicy))
-            .await
-            .is_some_and(|error| error.code() == Some(403))
-        && failure(group(Kind::GatewayPolicy))
-            .await
-            .is_some_and(|error| error.code() == Some(404))
 }
 
 /// Whether a discovery response (`APIResourceList`) contains the kind.

@@ -206,15 +206,7 @@ fn keeps_its_routes_and_reports_conflicts(machine: &mut Machine) -> Result<()> {
     assert_eq!(routing()?, before);
     shell("ip rule delete priority 500; ip route flush table 100")?;
 
-    reports_conflicting_rules(redirect)?;
-
-    // The routing of an earlier release goes with the upgrade.
-    shell(
-        "ip rule add fwmark 0x111/0xfff lookup 100 priority 32764; ip route add local default dev lo table 100",
-    )?;
-    shell(&format!("{redirect} apply"))?;
-    ensure!(!routing()?.contains(" 100"), "{}", routing()?);
-    Ok(())
+    reports_conflicting_rules(redirect)
 }
 
 /// Each set of rules is in a new network namespace.

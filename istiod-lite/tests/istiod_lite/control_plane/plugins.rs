@@ -204,11 +204,6 @@ async fn the_status_has_the_worst_state_of_the_connected_proxies() {
     status_with(&server, "auth", "Loading").await;
     report(&first, &[(NAME, &version, State::Loaded)]).await;
     status_with(&server, "auth", "Loaded").await;
-
-    // A released waypoint does not subscribe to plugins.
-    let mut released = subscribe(&server, "gate-2", ACCOUNT, proto::WAYPOINT_TYPE_URL).await;
-    released.accept().await;
-    status_with(&server, "auth", "Unsupported").await;
 }
 
 #[tokio::test(flavor = "multi_thread")]

@@ -70,7 +70,7 @@ pub(super) struct Reply {
     pub(super) state_version: u32,
     #[prost(bool, tag = 3)]
     pub(super) accepts_tunnels: bool,
-    /// Whether that includes both tunnels of double HBONE.
+    /// The same as `accepts_tunnels`. Only a predecessor of 0.3.0 reads it.
     #[prost(bool, tag = 4)]
     pub(super) accepts_double_hbone: bool,
 }

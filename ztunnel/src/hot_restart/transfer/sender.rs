@@ -56,7 +56,6 @@ pub(crate) async fn send_connections(
         limits,
         stop_at: None,
         accepts_tunnels: false,
-        accepts_double_hbone: false,
         refused: BTreeSet::new(),
         moved: 0,
         longest_pause: Duration::ZERO,
@@ -85,7 +84,6 @@ struct Sender<'a> {
     /// Set once this process is terminating.
     stop_at: Option<Instant>,
     accepts_tunnels: bool,
-    accepts_double_hbone: bool,
     /// The pods for which the successor refused a batch in this round.
     refused: BTreeSet<PodUid>,
     moved: usize,
@@ -105,7 +103,6 @@ impl Sender<'_> {
         self.channel.send(Kind::Begin(begin)).await?;
         let reply = self.channel.receive_reply().await?;
         self.accepts_tunnels = reply.accepts_tunnels;
-        self.accepts_double_hbone = reply.accepts_double_hbone;
         let common_reason = match reply.refusal {
             None => {
                 self.move_in_rounds().await?;
@@ -170,11 +167,6 @@ impl Sender<'_> {
         for tunnel in pod.tunnels(worker).tunnels() {
             if !self.accepts_tunnels || self.must_skip(pod) {
                 break;
-            }
-            // Such a successor would reset the bridges from an earlier upgrade, and any tunnel may have one.
-            let is_double = tunnel.is_inner() || pod.tunnels(worker).has_bridges();
-            if is_double && !self.accepts_double_hbone {
-                continue;
             }
             let (started, (reply, suspended)) = (Instant::now(), oneshot::channel());
             // On the tunnel's worker, the timeout cannot fire before the driver has seen the request.
@@ -295,13 +287,11 @@ impl Sender<'_> {
         let count = |protocol| pod.connections.count_of(protocol);
         // Permits also cover inbound tunnels, and connections that have not been routed yet.
         let open = pod.limiters.view().connections.open;
-        match self.moves_tunnels(pod) {
-            true if self.accepts_double_hbone => {
-                let mut workers = pod.shared.workers.all();
-                open > count(LINKERD) || workers.any(|worker| pod.tunnels(worker).has_bridges())
-            }
-            true => open > count(DOUBLE_HBONE) + count(LINKERD),
-            false => count(TCP) + count(SAME_NODE) > 0,
+        if self.moves_tunnels(pod) {
+            let mut workers = pod.shared.workers.all();
+            open > count(LINKERD) || workers.any(|worker| pod.tunnels(worker).has_bridges())
+        } else {
+            count(TCP) + count(SAME_NODE) > 0
         }
     }
 
@@ -309,7 +299,6 @@ impl Sender<'_> {
         match protocol {
             LINKERD => DrainReason::Linkerd,
             HBONE | DOUBLE_HBONE if !self.moves_tunnels(pod) => DrainReason::H2Engine,
-            DOUBLE_HBONE if !self.accepts_double_hbone => DrainReason::DoubleHbone,
             _ if self.refused.contains(&pod.uid) => DrainReason::Refused,
             _ => DrainReason::Unsettled,
         }

@@ -126,7 +126,7 @@ struct InboundState {
     claimed_caller: Option<String>,
     #[prost(fixed64, optional, tag = 3)]
     claimed_rules: Option<u64>,
-    /// A claimed caller that is no service account. Release 0.2.0 would refuse it in `claimed_caller`.
+    /// A claimed caller that is no service account.
     #[prost(string, optional, tag = 4)]
     claimed_machine: Option<String>,
 }
