@@ -2,19 +2,23 @@
 //! Upgrades a running lab from the released binaries to the current ones, one component at a time, under L4 and L7
 //! traffic.
 //!
-//! `.ci/full upgrade` builds each release, and runs these tests with its `RELEASED_COMMIT` and `RELEASED_BIN_DIR`. The lab
+//! `.ci/full upgrade` builds the last release, and runs these tests with its `RELEASED_BIN_DIR`. The lab
 //! starts every binary through a symbolic link; a step switches one link and replaces one process.
 //!
-//! No new connection and no request may fail. Established L4 connections must last through all steps: see [`Handover`].
-//! Only a replaced waypoint closes connections, and only between two requests.
+//! No new connection and no request may fail. Established L4 connections must last through all steps. Only a replaced
+//! waypoint or gateway closes connections, and only between two requests. What [`guards`] refuses must be refused throughout.
+
+mod guards;
 
 use std::collections::BTreeMap;
 use std::fs;
+use std::net::SocketAddr;
 use std::os::unix::fs::{MetadataExt as _, PermissionsExt as _, symlink};
 use std::path::{Path, PathBuf};
 use std::process::{Child, Stdio};
 
-use anyhow::{Context as _, Result, bail, ensure};
+use admin_api::istiod::Streams;
+use anyhow::{Context as _, Result, ensure};
 use e2e::handle::waypoints::Waypoint;
 use e2e::handle::{
     HANG_TIMEOUT, Lab, LabHandle, LabProcess, STRICT_POLICY, StartOptions, eventually,
@@ -33,6 +37,8 @@ use e2e::workloads::traffic::{Outcome, Report};
 use nix::sys::signal::Signal;
 use serde_json::{Value, json};
 use tempfile::TempDir;
+
+use self::guards::Guards;
 
 const E2E: &str = env!("CARGO_BIN_EXE_e2e");
 
@@ -80,37 +86,14 @@ spec:
 const HTTP: &str = "10.96.0.71:80";
 const GRPC: &str = "10.96.0.71:81";
 
-/// What a replaced ztunnel logs when its connections stay with it.
-const RELEASED_DRAINS: &str = "relieved; what is open is carried";
-const CURRENT_DRAINS: &str = "the successor does not take over connections";
-const DRAINED: &str = "culvert_handover_connections_drained_total";
+/// How the names of the pods of the waypoint and the gateway begin.
+const L7_PODS: [&str; 2] = ["shop/wp", "shop/edge-istio"];
 
 const PROFILE: LoadProfile = LoadProfile {
     rate: 64 << 10,
     connection_rate: 10,
     ..LoadProfile::DEFAULT
 };
-
-/// What becomes of open connections when a released ztunnel is replaced, or replaces the current one.
-#[derive(Debug, Clone, Copy)]
-enum Handover {
-    /// The replaced process keeps proxying them until they end.
-    Drain,
-    /// They move to the new process, and the replaced one exits.
-    Move,
-}
-
-impl Handover {
-    fn of_release(commit: &str) -> Result<Self> {
-        match commit {
-            "1f04134" => Ok(Self::Drain),
-            "10a18da7" | "25d505d4" => Ok(Self::Move),
-            _ => bail!(
-                "RELEASED_COMMIT is {commit:?}; the releases are 1f04134, 10a18da7 and 25d505d4"
-            ),
-        }
-    }
-}
 
 #[derive(Debug, Clone, Copy)]
 enum Step {
@@ -125,11 +108,10 @@ enum Step {
     ZtunnelRollback(Node),
     /// From the current version to itself: its tunnels move while their peers are still released programs.
     ZtunnelRestart(Node),
-    Waypoint,
+    WaypointAndGateway,
 }
 
-const STEPS: [Step; 10] = [
-    Step::ControlPlane,
+const NODE_STEPS: [Step; 8] = [
     Step::NodeAgent(Node::A),
     Step::CniPlugin,
     Step::NodeAgent(Node::B),
@@ -138,7 +120,6 @@ const STEPS: [Step; 10] = [
     Step::Ztunnel(Node::A),
     Step::ZtunnelRestart(Node::A),
     Step::Ztunnel(Node::B),
-    Step::Waypoint,
 ];
 
 #[test]
@@ -155,6 +136,26 @@ fn a_mesh_on_an_api_server_is_upgraded_under_traffic() -> Result<()> {
 enum Source {
     Directory,
     ApiServer,
+}
+
+impl Source {
+    /// While the control plane's replicas are rolled, a waypoint or gateway of either version may reach one of the other.
+    /// Each source tests one of these pairs.
+    fn steps(self) -> Vec<Step> {
+        match self {
+            Self::Directory => [
+                &[Step::WaypointAndGateway, Step::ControlPlane][..],
+                &NODE_STEPS,
+            ]
+            .concat(),
+            Self::ApiServer => [
+                &[Step::ControlPlane][..],
+                &NODE_STEPS,
+                &[Step::WaypointAndGateway],
+            ]
+            .concat(),
+        }
+    }
 }
 
 fn upgrade(source: Source) -> Result<()> {
@@ -178,6 +179,8 @@ fn upgrade(source: Source) -> Result<()> {
 
 fn run_steps(lab: &LabHandle, programs: &Binaries, source: Source) -> Result<()> {
     let mut mesh = Mesh::prepare(lab, programs, source)?;
+    let guards = &Guards::install(lab)?;
+    mesh.track_gateway(&guards.gateway.pod)?;
     let released: Vec<LabProcess> = mesh.running.values().map(|(process, _)| *process).collect();
     let spec = TrafficSpec {
         from: "shop/client",
@@ -185,22 +188,23 @@ fn run_steps(lab: &LabHandle, programs: &Binaries, source: Source) -> Result<()>
         profile: PROFILE,
     };
     let fault_run = FaultRun::start(lab, &spec)?;
-    let mut clients = L7Clients::start(lab)?;
-    mesh.check(&fault_run, 0).context("before the upgrade")?;
+    let mut clients = L7Clients::start(lab, guards)?;
+    mesh.check(&fault_run, guards, 0)
+        .context("before the upgrade")?;
 
-    for (number, step) in (1..).zip(STEPS) {
+    for (number, step) in (1..).zip(source.steps()) {
         let mut run = || {
-            let denials = denied_during(lab, || mesh.upgrade(step))?;
+            let denials = denied_during(lab, guards, || mesh.upgrade(step))?;
             // The next clients start before these stop, so L7 traffic has no gap.
-            let previous = std::mem::replace(&mut clients, L7Clients::start(lab)?);
-            mesh.check(&fault_run, number)?;
+            let previous = std::mem::replace(&mut clients, L7Clients::start(lab, guards)?);
+            mesh.check(&fault_run, guards, number)?;
             if matches!(step, Step::CniPlugin) {
                 let calls = fs::read_to_string(programs.plugin_calls())?;
                 ensure!(calls.contains("ADD") && calls.contains("DEL"), "{calls}");
             }
             let requests = previous.stop()?;
             println!(
-                "{source:?}, {step:?}: {requests} L7 requests succeeded, {denials} attempts were \
+                "{source:?}, {step:?}: {requests} L7 requests succeeded, {denials} rounds of attempts were \
                  denied; {} L4 connections have succeeded so far",
                 fault_run
                     .load()
@@ -238,24 +242,21 @@ fn run_steps(lab: &LabHandle, programs: &Binaries, source: Source) -> Result<()>
 /// The two sets of binaries, and the links through which the lab starts them.
 struct Binaries {
     released: PathBuf,
-    handover: Handover,
     current: PathBuf,
     links: TempDir,
 }
 
 impl Binaries {
     /// Points every link at the released binary.
-    #[expect(clippy::disallowed_methods, reason = "this test's only settings")]
+    #[expect(clippy::disallowed_methods, reason = "this test's only setting")]
     fn released() -> Result<Self> {
         let released = std::env::var_os("RELEASED_BIN_DIR").context(
             "RELEASED_BIN_DIR is not set: it names the directory of the released binaries; \
              `.ci/full upgrade` builds them and runs this test",
         )?;
-        let commit = std::env::var("RELEASED_COMMIT").unwrap_or_default();
 
         let programs = Self {
             released: std::path::absolute(released)?,
-            handover: Handover::of_release(&commit)?,
             current: binaries::build(&Environment::from_process(), Path::new(E2E))?,
             links: tempfile::tempdir()?,
         };
@@ -312,7 +313,6 @@ struct Mesh<'a> {
     source: Source,
     /// Each daemon's process, and the binary that it must run.
     running: BTreeMap<String, (LabProcess, PathBuf)>,
-    waypoint: String,
     roots: String,
 }
 
@@ -334,20 +334,13 @@ impl<'a> Mesh<'a> {
             ensure!(service.is_some_and(|service| !service["waypoint"].is_null()));
             Ok(())
         })?;
-        eventually("the waypoint has its policy", HANG_TIMEOUT, || {
-            let page = "/debug/explain?service=shop/api.shop.svc.cluster.local&port=80\
-                        &source=spiffe://cluster.local/ns/shop/sa/stranger&path=/";
-            let verdict = admin_page(lab, &waypoint, "127.0.0.1:15000", page)?.to_string();
-            ensure!(verdict.contains("api-denies-stranger"), "{verdict}");
-            Ok(())
-        })?;
         eventually("the service has an endpoint", HANG_TIMEOUT, || {
             succeeded(lab.traffic("shop/client", &["get", HTTP])?)
         })?;
 
         let mut daemons = vec![
             ("istiod-lite".to_owned(), "istiod-lite"),
-            (waypoint.clone(), "waypoint"),
+            (waypoint, "waypoint"),
         ];
         for node in Node::ALL {
             daemons.push((agent_of(node), "redirect"));
@@ -363,9 +356,17 @@ impl<'a> Mesh<'a> {
             programs,
             source,
             running,
-            waypoint,
             roots: fs::read_to_string(lab.state().root_certificates())?,
         })
+    }
+
+    fn track_gateway(&mut self, pod: &str) -> Result<()> {
+        let running = (
+            self.lab.process(pod)?,
+            self.programs.released.join("waypoint"),
+        );
+        self.running.insert(pod.to_owned(), running);
+        Ok(())
     }
 
     fn upgrade(&mut self, step: Step) -> Result<()> {
@@ -374,42 +375,26 @@ impl<'a> Mesh<'a> {
             Step::CniPlugin => return self.programs.switch_plugin(),
             Step::ControlPlane => {
                 let program = self.programs.switch("istiod-lite")?;
-                restart(
-                    lab,
-                    "istiod-lite",
-                    "istiod-lite",
-                    "127.0.0.1:8080",
-                    "/ready",
-                )?;
-
-                // Its pod template differs from every release's, so Kubernetes replaces the pod. The image is the same.
-                if self.source == Source::ApiServer {
-                    self.follow_waypoint(self.programs.released.join("waypoint"))?;
-                }
+                self.replace_control_plane()?;
                 ("istiod-lite".to_owned(), program)
             }
             Step::NodeAgent(node) => {
                 let program = self.programs.switch("redirect")?;
                 let agent = agent_of(node);
-                restart(lab, &agent, node.name(), "127.0.0.1:8000", "/readyz")?;
+                let old = lab.process(&agent)?;
+                old.signal(Signal::SIGTERM)?;
+                wait_for_exit(old)?;
+                wait_until_ready(lab, &agent, node.name(), "127.0.0.1:8000", "/readyz")?;
                 (agent, program)
             }
             Step::Ztunnel(node) => {
                 let program = self.programs.switch("ztunnel")?;
-                match self.programs.handover {
-                    Handover::Drain => with_open_connection(lab, || drain_release(lab, node))?,
-                    Handover::Move => replace_and_move(lab, node)?,
-                }
+                replace_and_move(lab, node)?;
                 (proxy_of(node).to_owned(), program)
             }
             Step::ZtunnelRollback(node) => {
                 let program = self.programs.link("ztunnel", &self.programs.released)?;
-                match self.programs.handover {
-                    Handover::Drain => {
-                        with_open_connection(lab, || replace_and_drain(lab, node, CURRENT_DRAINS))?;
-                    }
-                    Handover::Move => replace_and_move(lab, node)?,
-                }
+                replace_and_move(lab, node)?;
                 (proxy_of(node).to_owned(), program)
             }
             Step::ZtunnelRestart(node) => {
@@ -417,10 +402,10 @@ impl<'a> Mesh<'a> {
                 let program = self.programs.current.join("ztunnel");
                 (proxy_of(node).to_owned(), program)
             }
-            Step::Waypoint => {
+            Step::WaypointAndGateway => {
                 let program = self.programs.switch("waypoint")?;
-                self.start_waypoint_rollout()?;
-                return self.follow_waypoint(program);
+                self.start_rollouts("current")?;
+                return self.follow_rollouts(&program);
             }
         };
         let process = lab.process(&daemon)?;
@@ -428,51 +413,118 @@ impl<'a> Mesh<'a> {
         Ok(())
     }
 
-    fn start_waypoint_rollout(&self) -> Result<()> {
+    fn replace_control_plane(&mut self) -> Result<()> {
         let lab = self.lab;
-        match self.source {
-            Source::Directory => lab.apply(&WAYPOINT.pod_manifest("wp-2", Node::B))?,
-            // The control plane changes the Deployment, and Kubernetes rolls it out.
-            Source::ApiServer => lab.apply(
-                "apiVersion: gateway.networking.k8s.io/v1
-kind: Gateway
-metadata: {name: wp, namespace: shop, labels: {istio.io/waypoint-for: service}}
-spec:
-  gatewayClassName: istio-waypoint
-  infrastructure: {annotations: {example.com/upgraded: 'true'}}
-  listeners: [{name: mesh, port: 15008, protocol: HBONE, allowedRoutes: {namespaces: {from: All}}}]
-",
-            )?,
-        };
-        Ok(())
-    }
-
-    /// Waits until another pod, which must run `program`, has replaced the waypoint's pod.
-    fn follow_waypoint(&mut self, program: PathBuf) -> Result<()> {
-        let lab = self.lab;
-        let new = eventually("the waypoint has another pod", HANG_TIMEOUT, || {
-            let pods = lab.state().pods()?;
-            let mut names = pods.iter().map(|record| record.pod.to_string());
-            let new = names.find(|name| name.starts_with("shop/wp-") && *name != self.waypoint);
-            new.context("no new pod yet")
-        })?;
-        lab.wait_ready(&new)?;
-
-        if self.source == Source::Directory {
-            lab.delete("pod", &self.waypoint)?;
-        }
-        let (old, _) = self.running.remove(&self.waypoint).context("waypoint")?;
+        let old = lab.process("istiod-lite")?;
+        fs::write(lab.state().stay_down_file("istiod-lite"), [])?;
+        old.signal(Signal::SIGTERM)?;
         wait_for_exit(old)?;
 
-        let process = lab.process(&new)?;
-        self.running.insert(new.clone(), (process, program));
-        self.waypoint = new;
+        // A new control plane may have another pod template. This change joins that one, so there is exactly one rollout.
+        let manages_pods = self.source == Source::ApiServer;
+        if manages_pods {
+            self.start_rollouts("released")?;
+        }
+        lab.allow_start("istiod-lite")?;
+        wait_until_ready(
+            lab,
+            "istiod-lite",
+            "istiod-lite",
+            "127.0.0.1:8080",
+            "/ready",
+        )?;
+
+        if manages_pods {
+            self.follow_rollouts(&self.programs.released.join("waypoint"))?;
+        }
         Ok(())
     }
 
-    fn check(&self, run: &FaultRun<'_>, number: usize) -> Result<()> {
+    /// Changes the pod templates of the waypoint and the gateway.
+    fn start_rollouts(&self, round: &str) -> Result<()> {
+        let waypoint = match self.source {
+            Source::Directory => WAYPOINT.pod_manifest("wp-2", Node::B),
+            Source::ApiServer => format!(
+                "apiVersion: gateway.networking.k8s.io/v1
+kind: Gateway
+metadata: {{name: wp, namespace: shop, labels: {{istio.io/waypoint-for: service}}}}
+spec:
+  gatewayClassName: istio-waypoint
+  infrastructure: {{annotations: {{example.com/round: {round}}}}}
+  listeners: [{{name: mesh, port: 15008, protocol: HBONE, allowedRoutes: {{namespaces: {{from: All}}}}}}]
+---
+"
+            ),
+        };
+        self.lab
+            .apply(&(waypoint + &guards::gateway(round)))
+            .map(drop)
+    }
+
+    /// Waits until other pods, which must run `program`, have replaced those of the waypoint and the gateway.
+    fn follow_rollouts(&mut self, program: &Path) -> Result<()> {
         let lab = self.lab;
-        every_attempt(|| probe_denials(lab))?;
+        for prefix in L7_PODS {
+            let mut running = self.running.keys();
+            let old = running
+                .find(|pod| pod.starts_with(prefix))
+                .context(prefix)?
+                .clone();
+            let new = eventually(&format!("{old} has a successor"), HANG_TIMEOUT, || {
+                let pods = lab.state().pods()?;
+                let mut names = pods.iter().map(|record| record.pod.to_string());
+                let new = names.find(|name| name.starts_with(prefix) && *name != old);
+                new.context("no new pod yet")
+            })?;
+            lab.wait_ready(&new)?;
+
+            // It has no Deployment.
+            if old == WAYPOINT.pod() {
+                lab.delete("pod", &old)?;
+            }
+            lab.wait_gone(&old)?;
+
+            self.running.remove(&old);
+            let running = (lab.process(&new)?, program.to_owned());
+            self.running.insert(new, running);
+        }
+        Ok(())
+    }
+
+    /// Waits until the waypoint and the gateway have accepted everything from the running control plane.
+    fn wait_for_l7_sync(&self) -> Result<()> {
+        eventually("the L7 proxies are in sync", HANG_TIMEOUT, || {
+            let page = admin_page(
+                self.lab,
+                "istiod-lite",
+                "127.0.0.1:8080",
+                "/debug/connections",
+            )?;
+            let streams: Streams = serde_json::from_value(page)?;
+            for pod in self
+                .running
+                .keys()
+                .filter_map(|name| name.strip_prefix("shop/"))
+            {
+                let client = format!("{pod}.shop");
+                let stream = streams.values().find(|stream| stream.client() == client);
+                let stream = stream.with_context(|| format!("{client} is not connected"))?;
+                let mut types = stream.types.values();
+                ensure!(
+                    stream.in_flight.is_empty()
+                        && types.clone().any(|report| report.acked_generation > 0)
+                        && types.all(|report| report.rejected.is_none()),
+                    "{stream:?}"
+                );
+            }
+            Ok(())
+        })
+    }
+
+    fn check(&self, run: &FaultRun<'_>, guards: &Guards, number: usize) -> Result<()> {
+        let lab = self.lab;
+        self.wait_for_l7_sync()?;
+        every_attempt(|| probe_denials(lab, guards))?;
         for node in Node::ALL {
             new_pod_joins(lab, node, number).with_context(|| format!("a new pod on {node}"))?;
         }
@@ -523,58 +575,15 @@ fn create_agent_daemon_set(lab: &LabHandle) -> Result<()> {
     Ok(())
 }
 
-/// Runs `step` while a connection is open through the running ztunnel of each node. It must still work afterwards.
-fn with_open_connection(lab: &LabHandle, step: impl FnOnce() -> Result<()>) -> Result<()> {
-    let connection = lab.hold("shop/client", lab.v4("shop/web-b", 9000)?)?;
-    step()?;
-    succeeded(connection.close()?)
-}
-
 /// Replaces a ztunnel. A connection that was opened through the old process must work after that has exited, and the new
 /// one must have received all connections.
 fn replace_and_move(lab: &LabHandle, node: Node) -> Result<()> {
-    with_open_connection(lab, || replace_ztunnel(lab, node))?;
+    let connection = lab.hold("shop/client", lab.v4("shop/web-b", 9000)?)?;
+    replace_ztunnel(lab, node)?;
+    succeeded(connection.close()?)?;
 
     let counts = HandoverCounts::read(lab, node)?;
     ensure!(counts.moved > 0 && counts.drained == 0, "{counts:?}");
-    Ok(())
-}
-
-/// Replaces a released ztunnel that cannot pass its connections on. The new one must count them.
-fn drain_release(lab: &LabHandle, node: Node) -> Result<()> {
-    replace_and_drain(lab, node, RELEASED_DRAINS)?;
-
-    eventually("the drain is counted", HANG_TIMEOUT, || {
-        let metrics = lab.metrics(node)?;
-        let unsupported = metrics.sum(DRAINED, &[("reason", "unsupported")]);
-        let counts = HandoverCounts::read(lab, node)?;
-        ensure!(unsupported > 0.0 && counts.moved == 0, "{counts:?}");
-        Ok(())
-    })
-}
-
-/// Starts a new ztunnel, and waits until the old one has logged `message` and the new one lists it as draining.
-fn replace_and_drain(lab: &LabHandle, node: Node, message: &str) -> Result<()> {
-    let daemon = proxy_of(node);
-    let logged = || anyhow::Ok(lab.log(daemon)?.matches(message).count());
-    let pid = |report: &Value| report["pid"].as_u64();
-    let predecessors = |dump: &Value| dump["predecessors"].as_array().cloned().unwrap_or_default();
-    let earlier = predecessors(&lab.config_dump(node)?);
-    let before = logged()?;
-    let old = lab.upgrade(daemon, &[])?;
-    eventually(message, HANG_TIMEOUT, || {
-        ensure!(logged()? > before, "{daemon} has not logged it");
-        Ok(())
-    })?;
-    lab.wait_for_config(node, "the old process reports its connections", |dump| {
-        let reports = predecessors(dump);
-        let is_new = |report: &&Value| earlier.iter().all(|other| pid(other) != pid(report));
-        let report = reports.iter().find(is_new);
-        let connections = report.and_then(|report| report["connections"].as_u64());
-        ensure!(connections > Some(0), "{reports:?}");
-        Ok(())
-    })?;
-    ensure!(old.is_running(), "the old process dropped its connections");
     Ok(())
 }
 
@@ -582,11 +591,14 @@ fn agent_of(node: Node) -> String {
     format!("istio-cni-{node}")
 }
 
-/// Stops a daemon as a kubelet does. The lab restarts it; waits until its readiness endpoint responds in `location`.
-fn restart(lab: &LabHandle, daemon: &str, location: &str, address: &str, page: &str) -> Result<()> {
-    let old = lab.process(daemon)?;
-    old.signal(Signal::SIGTERM)?;
-    wait_for_exit(old)?;
+/// Waits until a daemon runs, and its readiness endpoint responds in `location`.
+fn wait_until_ready(
+    lab: &LabHandle,
+    daemon: &str,
+    location: &str,
+    address: &str,
+    page: &str,
+) -> Result<()> {
     eventually(&format!("{daemon} is ready"), HANG_TIMEOUT, || {
         lab.process(daemon)?;
         succeeded(lab.traffic(location, &["get", address, page])?)
@@ -611,34 +623,33 @@ fn admin_page(lab: &LabHandle, location: &str, address: &str, page: &str) -> Res
     Ok(serde_json::from_str(&report.response.unwrap_or_default())?)
 }
 
-/// One attempt that node B's ztunnel must deny, and one that the waypoint must deny.
-fn probe_denials(lab: &LabHandle) -> Result<()> {
+/// One attempt that node B's ztunnel must deny, and those of the waypoint and the gateway.
+fn probe_denials(lab: &LabHandle, guards: &Guards) -> Result<()> {
     let vault = lab.v4("shop/vault", 9000)?.to_string();
     let l4 = lab.traffic("shop/stranger", &["echo", &vault])?;
     ensure!(
         matches!(l4.outcome, Outcome::Reset | Outcome::Closed) && l4.received == 0,
         "the ztunnel did not deny shop/stranger: {l4:?}"
     );
-    let l7 = lab.traffic("shop/stranger", &["get", HTTP])?;
-    ensure!(
-        l7.outcome == Outcome::Failed("status 403".into()),
-        "the waypoint did not deny shop/stranger: {l7:?}"
-    );
-    Ok(())
+    guards.probe(lab)
 }
 
-/// Probes the denials continuously while `step` runs. Returns the number of attempts.
-fn denied_during(lab: &LabHandle, step: impl FnOnce() -> Result<()> + Send) -> Result<usize> {
+/// Probes the denials continuously while `step` runs. Returns the number of rounds.
+fn denied_during(
+    lab: &LabHandle,
+    guards: &Guards,
+    step: impl FnOnce() -> Result<()> + Send,
+) -> Result<usize> {
     std::thread::scope(|scope| {
         let step = scope.spawn(step);
-        let mut attempts = 0;
+        let mut rounds = 0;
         while !step.is_finished() {
-            probe_denials(lab)?;
-            attempts += 2;
+            probe_denials(lab, guards)?;
+            rounds += 1;
         }
         let outcome = step.join();
         outcome.unwrap_or_else(|panic| std::panic::resume_unwind(panic))?;
-        Ok(attempts)
+        Ok(rounds)
     })
 }
 
@@ -687,18 +698,25 @@ spec:
     })
 }
 
-/// HTTP, gRPC and WebSocket clients of the waypoint's service. They stop when their standard input closes.
+/// HTTP, gRPC and WebSocket clients of the waypoint's service, and an HTTP client of the gateway. They stop when their standard input closes.
 struct L7Clients(Vec<(&'static str, Child)>);
 
 impl L7Clients {
-    fn start(lab: &LabHandle) -> Result<Self> {
-        let start = |(protocol, target)| {
+    fn start(lab: &LabHandle, guards: &Guards) -> Result<Self> {
+        let start = |(from, protocol, target)| {
             let arguments = ["traffic", "requests", protocol, target, "--pause", "50"];
-            let mut command = lab.exec_command("shop/client", &arguments);
+            let mut command = lab.exec_command(from, &arguments);
             let command = command.stdin(Stdio::piped()).stdout(Stdio::piped());
             Ok((protocol, command.spawn()?))
         };
-        let clients = [("http", HTTP), ("grpc", GRPC), ("websocket", HTTP)].map(start);
+        let gateway = SocketAddr::new(guards.gateway.address, 80).to_string();
+        let clients = [
+            ("shop/client", "http", HTTP),
+            ("shop/client", "grpc", GRPC),
+            ("shop/client", "websocket", HTTP),
+            ("external", "http", &gateway),
+        ]
+        .map(start);
         clients.into_iter().collect::<Result<_>>().map(Self)
     }
 
