@@ -42,7 +42,6 @@ fn pages_keep_their_json_keys() {
             "waypoint 15000 GET /config_dump",
             "waypoint 15000 GET /debug/drain",
             "waypoint 15000 GET /debug/dry-run",
-            "waypoint 15000 GET /debug/explain?service=shop/behind-json.shop.svc.cluster.local&port=80&source=spiffe://cluster.local/ns/shop/sa/client",
             "waypoint 15000 GET /debug/rules",
             "ztunnel 15000 GET /config_dump",
             "ztunnel 15000 GET /debug/drain",

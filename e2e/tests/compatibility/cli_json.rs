@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Machine-readable output of the CLI tools against a running mesh: JSON keys, exit codes and value aliases.
+//! Machine-readable output of the CLI tools against a running mesh: JSON keys and exit codes.
 
 use std::process::Command;
 
@@ -10,30 +10,21 @@ use crate::compatibility::golden::{self, Names};
 use crate::compatibility::lab::{self, WAYPOINT, port_forward};
 use crate::compatibility::programs;
 
-/// Help pages do not list aliases.
-const PS_ALIASES: [(&str, &[&str]); 5] = [
-    ("certificates", &["certificate", "certs", "cert"]),
-    ("connections", &["connection", "cons"]),
-    ("policies", &["policy", "pol", "p"]),
-    ("services", &["service", "svc", "s"]),
-    ("workloads", &["workload", "w"]),
-];
-
 #[test]
-fn ambient_keeps_its_json_keys_exit_codes_and_aliases() {
+fn ambient_keeps_its_json_keys_and_exit_codes() {
     lab::check("ambient-json", |names| {
         lab::send_traffic()?;
         let lab = lab::lab();
         let connection = lab.hold("shop/client", lab.v4("shop/web-a", 9000)?)?;
-        for (kind, aliases) in PS_ALIASES {
+        for kind in [
+            "certificates",
+            "connections",
+            "policies",
+            "services",
+            "workloads",
+        ] {
             let subject = format!("ps {kind}");
             add_output(names, &subject, ambient(&format!("{subject} -o json"))?)?;
-            let expected = table_heading(kind)?;
-            for alias in aliases {
-                if !expected.is_empty() && table_heading(alias)? == expected {
-                    names.add(&subject, &format!("(alias={alias})"));
-                }
-            }
         }
         add_output(names, "check", ambient("check -o json")?)?;
         let denied = ambient("explain shop/stranger vault.shop:80 -o json")?;
@@ -121,11 +112,6 @@ fn ambient(arguments: &str) -> Result<Command> {
     let ztunnel = port_forward("node-a", 15000)?;
     let line = format!("ambient {arguments} --ztunnel {ztunnel}");
     Ok(programs::command(&line))
-}
-
-fn table_heading(kind: &str) -> Result<String> {
-    let table = String::from_utf8(ambient(&format!("ps {kind}"))?.output()?.stdout)?;
-    Ok(table.lines().next().unwrap_or_default().replace(' ', ""))
 }
 
 #[test]

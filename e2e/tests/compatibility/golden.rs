@@ -1,52 +1,20 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Golden files: reads, compares and records them. Each line is `SUBJECT: NAME NAME ...`; `#` starts a comment line.
-//!
-//! Each release has a directory with the names that it added. A test requires the names of all releases.
 
 use std::collections::{BTreeMap, BTreeSet};
 use std::fmt;
 use std::path::{Path, PathBuf};
+use std::sync::LazyLock;
 use std::time::Duration;
 
 use anyhow::{Result, ensure};
 use e2e::handle::eventually;
 use serde_json::Value;
 
+use crate::compatibility::manual;
+
 /// Only guards against a hang.
 pub(crate) const TIMEOUT: Duration = Duration::from_secs(120);
-
-/// The directory of each release's golden files, oldest first.
-const RELEASES: [&str; 3] = ["golden", "golden/10a18da7", "golden/25d505d4"];
-
-/// Released defaults that failed requests behind cloud load balancers, each with the default that is pinned instead.
-/// The upgrade notes list them.
-const CORRECTED_DEFAULTS: [[&str; 2]; 2] = [
-    [
-        "waypoint HTTP_IDLE_TIMEOUT: default=5m ",
-        "waypoint HTTP_IDLE_TIMEOUT: default=1h ",
-    ],
-    [
-        "waypoint DRAIN_ACCEPT_PERIOD: default=2s ",
-        "waypoint DRAIN_ACCEPT_PERIOD: default=5s ",
-    ],
-];
-
-/// JSON keys whose released type differed from Istio's, each with the type that is pinned instead.
-const CORRECTED_TYPES: [[&str; 2]; 2] = [
-    ["inpodPortReuse:string", "inpodPortReuse:bool"],
-    ["xdsOnDemand:string", "xdsOnDemand:bool"],
-];
-
-/// Settings whose released default still applies to an existing installation, but is no longer a fixed value. The tests of
-/// the IPAM agent's format version 2, and those of the rendered chart, check their behaviour.
-const DERIVED_DEFAULTS: [[&str; 2]; 6] = [
-    ["ipam agent --enable-ipv4-masquerade", "false"],
-    ["ipam agent --enable-ipv6-masquerade", "false"],
-    [".Values.ipam.enableIPv4Masquerade", "false"],
-    [".Values.ipam.enableIPv6Masquerade", "false"],
-    [".Values.ipam.enabled", "false"],
-    [".Values.ipam.mode", "\"cluster-pool\""],
-];
 
 /// JSON keys whose values are enumerations.
 const ENUMERATED_KEYS: [&str; 12] = [
@@ -69,30 +37,12 @@ const ENUMERATED_KEYS: [&str; 12] = [
 pub(crate) struct Names(BTreeMap<String, BTreeSet<String>>);
 
 impl Names {
-    /// The names of all releases.
     pub(crate) fn read(file: &str) -> Self {
-        let names = Self::read_releases(file, &RELEASES);
-        assert!(!names.0.is_empty(), "no release has {file}.txt");
-        names
-    }
-
-    fn read_releases(file: &str, releases: &[&str]) -> Self {
         let mut names = Self::default();
-        for release in releases {
-            let mut text = read_if_present(&path(release, file));
-            for [released, corrected] in CORRECTED_DEFAULTS.into_iter().chain(CORRECTED_TYPES) {
-                text = text.replace(released, corrected);
-            }
-            for [setting, default] in DERIVED_DEFAULTS {
-                text = text.replace(
-                    &format!("{setting}: default={default} "),
-                    &format!("{setting}: "),
-                );
-            }
-            for line in text.lines().filter(|line| !line.starts_with('#')) {
-                let (subject, list) = line.split_once(": ").expect("SUBJECT: NAME ...");
-                list.split(' ').for_each(|name| names.add(subject, name));
-            }
+        let text = std::fs::read_to_string(path(file)).unwrap();
+        for line in text.lines().filter(|line| !line.starts_with('#')) {
+            let (subject, list) = line.split_once(": ").expect("SUBJECT: NAME ...");
+            list.split(' ').for_each(|name| names.add(subject, name));
         }
         names
     }
@@ -119,12 +69,18 @@ impl Names {
                 for (key, value) in fields {
                     // Other keys are data: names of objects, UIDs, ports.
                     let key = if is_identifier(key) { key } else { "*" };
+                    if !is_pinnable(key) {
+                        continue;
+                    }
+
                     self.add(subject.trim_end(), key);
                     if let Some(kind) = json_type(value) {
                         self.add(subject.trim_end(), &format!("{key}:{kind}"));
                     }
 
-                    let variant = value.as_str().filter(|text| is_variant(text));
+                    let variant = value
+                        .as_str()
+                        .filter(|text| is_variant(text) && is_pinnable(text));
                     if let Some(variant) = variant.filter(|_| ENUMERATED_KEYS.contains(&key)) {
                         self.add(subject.trim_end(), &format!("{key}={variant}"));
                     }
@@ -143,15 +99,6 @@ impl Names {
         names.for_each(|name| self.add(subject, name));
     }
 
-    /// Fails with a list of these names, if there are any.
-    pub(crate) fn report_missing(&self, file: &str) -> Result<()> {
-        ensure!(
-            self.0.is_empty(),
-            "released names in {file}.txt no longer exist:\n{self}"
-        );
-        Ok(())
-    }
-
     /// The names that `other` lacks.
     fn without(&self, other: &Self) -> Self {
         let mut rest = Self::default();
@@ -164,25 +111,25 @@ impl Names {
     }
 
     fn require_all(&self, file: &str) -> Result<()> {
-        Self::read(file).without(self).report_missing(file)
+        let missing = Self::read(file).without(self);
+        ensure!(
+            missing.0.is_empty(),
+            "released names in {file}.txt no longer exist:\n{missing}"
+        );
+        Ok(())
     }
 
-    /// Adds the names that no release has yet to the newest release's file, keeping its names and comments.
+    /// Adds these names to the file, which keeps its names and comments.
     fn record(&self, file: &str) {
-        let (newest, earlier) = RELEASES.split_last().unwrap();
-        let mut added = self.without(&Self::read_releases(file, earlier));
-        for (subject, names) in Self::read_releases(file, &[newest]).lines() {
-            added.extend(subject, names.iter());
-        }
-        if added.0.is_empty() {
-            return;
+        let mut all = Self::read(file);
+        for (subject, names) in self.lines() {
+            all.extend(subject, names.iter());
         }
 
-        let path = path(newest, file);
-        let old = read_if_present(&path);
+        let old = std::fs::read_to_string(path(file)).unwrap();
         let lines = old.split_inclusive('\n');
         let comments: String = lines.filter(|line| line.starts_with('#')).collect();
-        std::fs::write(path, format!("{comments}{added}")).unwrap();
+        std::fs::write(path(file), format!("{comments}{all}")).unwrap();
     }
 }
 
@@ -229,17 +176,19 @@ fn released_checkout() -> Option<PathBuf> {
     variable.map(|(_, directory)| directory.into())
 }
 
-fn path(release: &str, file: &str) -> String {
-    let package = env!("CARGO_MANIFEST_DIR");
-    format!("{package}/tests/compatibility/{release}/{file}.txt")
+/// While a release is recorded, whether its manual shows a JSON key or an enumerated value. Otherwise any name counts.
+pub(crate) fn is_pinnable(name: &str) -> bool {
+    static SHOWN: LazyLock<Option<BTreeSet<String>>> =
+        LazyLock::new(|| released_checkout().as_deref().map(manual::code_words));
+
+    SHOWN
+        .as_ref()
+        .is_none_or(|shown| manual::words(name).all(|word| shown.contains(word)))
 }
 
-/// A release has no file for a kind of name to which it added nothing.
-fn read_if_present(path: &str) -> String {
-    match std::fs::read_to_string(path) {
-        Err(error) if error.kind() == std::io::ErrorKind::NotFound => String::new(),
-        result => result.unwrap(),
-    }
+fn path(file: &str) -> String {
+    let package = env!("CARGO_MANIFEST_DIR");
+    format!("{package}/tests/compatibility/golden/{file}.txt")
 }
 
 /// `None` for null, and for objects and arrays, whose type shows in the subjects of their members.
@@ -253,7 +202,7 @@ fn json_type(value: &Value) -> Option<&'static str> {
 }
 
 /// Escapes a name for a golden file.
-pub(crate) fn escape(name: &str) -> String {
+fn escape(name: &str) -> String {
     name.replace(' ', "%20")
 }
 

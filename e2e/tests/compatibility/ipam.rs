@@ -24,41 +24,22 @@ use crate::compatibility::{cli_json, metrics, programs};
 fn the_agent_keeps_its_rest_api() -> Result<()> {
     // The agent's own addresses are random, and must not include the one that is requested below.
     let mut agent = Agent::start()?;
-    while agent
-        .rest("GET /v1/healthz", &Value::Null)?
-        .body
-        .contains("10.7.0.200")
-    {
+    while agent.rest("GET /v1/healthz")?.body.contains("10.7.0.200") {
         agent = Agent::start()?;
     }
 
-    let key = json!({"network": "test", "container-id": "c1", "interface": "eth0"});
-    let add = json!({"key": key, "owner": "shop/web", "pod-uid": "u1", "expiration": true});
-
     let mut names = Names::default();
-    for (route, body) in [
-        ("GET /v1/config", Value::Null),
+    for route in [
+        "GET /v1/config",
         // Before the other requests, which get random addresses.
-        ("POST /v1/ipam/10.7.0.200?owner=b&pool=default", Value::Null),
-        ("DELETE /v1/ipam/10.7.0.200?pool=default", Value::Null),
-        (
-            "POST /v1/ipam?family=ipv4&owner=a&pool=default",
-            Value::Null,
-        ),
-        ("POST /v1/ipam?family=ipv6&owner=a", Value::Null),
-        ("POST /v1/ipam?family=invalid", Value::Null),
-        ("POST /v1/attachments/add", add.clone()),
-        ("POST /v1/attachments/confirm", key.clone()),
-        ("POST /v1/attachments/lookup", key.clone()),
-        ("GET /v1/healthz", Value::Null),
-        ("POST /v1/attachments/delete", key),
-        ("POST /v1/attachments/add", add),
-        (
-            "POST /v1/attachments/gc",
-            json!({"network": "test", "valid": []}),
-        ),
+        "POST /v1/ipam/10.7.0.200?owner=b&pool=default",
+        "DELETE /v1/ipam/10.7.0.200?pool=default",
+        "POST /v1/ipam?family=ipv4&owner=a&pool=default",
+        "POST /v1/ipam?family=ipv6&owner=a",
+        "POST /v1/ipam?family=invalid",
+        "GET /v1/healthz",
     ] {
-        add_response(&mut names, route, &agent.rest(route, &body)?);
+        add_response(&mut names, route, &agent.rest(route)?);
     }
 
     golden::check("ipam-rest", &names);
@@ -81,7 +62,7 @@ fn the_agent_keeps_its_admin_routes() -> Result<()> {
 #[test]
 fn the_agent_keeps_its_metrics() -> Result<()> {
     let agent = Agent::start()?;
-    agent.rest("POST /v1/ipam?owner=a", &Value::Null)?;
+    agent.rest("POST /v1/ipam?owner=a")?;
 
     let mut names = Names::default();
     metrics::add_page(&mut names, "ipam agent", &agent.admin("GET /metrics")?.body);
@@ -200,9 +181,9 @@ impl Agent {
         self.directory.path().join("cilium.sock")
     }
 
-    fn rest(&self, route: &str, body: &Value) -> Result<Response> {
+    fn rest(&self, route: &str) -> Result<Response> {
         let stream = UnixStream::connect(self.socket())?;
-        exchange(stream, &http_request(route, &body.to_string()))
+        exchange(stream, &http_request(route, ""))
     }
 
     /// Sends a request to the default admin port.

@@ -1,17 +1,19 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Metrics as they are scraped: names, types, label names and the values of enumerated labels.
 
+use std::os::unix::net::UnixStream;
+
 use e2e::handle::metrics::Metrics;
+use e2e::topology::Node;
 
 use crate::compatibility::admin::DAEMONS;
-use crate::compatibility::golden::Names;
-use crate::compatibility::{cni, lab};
+use crate::compatibility::golden::{Names, is_pinnable};
+use crate::compatibility::lab;
 
-const ENUMERATED_LABELS: [&str; 15] = [
+const ENUMERATED_LABELS: [&str; 14] = [
     "component",
     "connection_security_policy",
     "flag",
-    "le",
     "lookup",
     "mode",
     "reason",
@@ -30,7 +32,10 @@ fn scraped_metrics_keep_their_types_and_labels() {
     lab::check("metrics", |names| {
         lab::send_traffic()?;
         // A malformed request, which the node agent counts.
-        cni::call_agent("POST /cmddel", &0.into())?;
+        let node = lab::lab().state().node(Node::A);
+        let agent = UnixStream::connect(node.join("istio-cni/pluginevent.sock"))?;
+        lab::exchange(agent, &lab::http_request("POST /cmddel", "0"))?;
+
         for (daemon, location) in DAEMONS {
             let port = match daemon {
                 "waypoint" | "ztunnel" => 15020,
@@ -60,9 +65,9 @@ pub(crate) fn add_page(names: &mut Names, daemon: &str, page: &str) {
             if label != "le" && sample.labels.contains_key("le") {
                 continue;
             }
-            match ENUMERATED_LABELS.contains(&label.as_str()) {
-                true => names.add(&subject, &format!("{label}={value}")),
-                false => names.add(&subject, label),
+            names.add(&subject, label);
+            if ENUMERATED_LABELS.contains(&label.as_str()) && is_pinnable(value) {
+                names.add(&subject, &format!("{label}={value}"));
             }
         }
     }

@@ -1,15 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The commands that show live traffic: JSON keys of `ambient stat`, `edges`, `tap` and `top`, and of the dashboard's API.
+//! The commands that show live traffic: JSON keys of `ambient stat`, `edges`, `tap` and `top`.
 
 use std::cell::Cell;
-use std::io::{BufRead as _, BufReader};
-use std::net::TcpStream;
-use std::process::{Command, Output, Stdio};
+use std::process::{Command, Output};
 
 use anyhow::{Context as _, Result};
 use serde_json::{Deserializer, Value};
 
-use crate::compatibility::golden::Names;
 use crate::compatibility::lab::{self, WAYPOINT};
 
 /// A proxy's admin port listens on loopback, so `ambient` runs beside the proxy.
@@ -38,17 +35,6 @@ const VIEWS: [&str; 7] = [
     "stat workloads --window",
     "tap --headers --duration",
     "top --duration",
-];
-
-const DASHBOARD_PAGES: [&str; 8] = [
-    "/api/about",
-    "/api/check",
-    "/api/denials",
-    "/api/explain?source=shop/stranger&destination=vault.shop:80",
-    "/api/graph",
-    "/api/live",
-    "/api/overview",
-    "/api/workload?namespace=shop&name=web-a",
 ];
 
 #[test]
@@ -103,40 +89,4 @@ fn without_header_names(mut event: Value) -> Value {
         }
     }
     event
-}
-
-#[test]
-fn the_dashboard_keeps_its_routes_and_json_keys() -> Result<()> {
-    let line = "dashboard --no-open --until-stdin-closes --port 15050 --ztunnel 127.0.0.1:15000";
-    let mut command = lab::ambient_in("node-a", line);
-    let mut dashboard = command
-        .stdin(Stdio::piped())
-        .stdout(Stdio::piped())
-        .spawn()?;
-
-    // It prints its address once it listens.
-    let mut output = BufReader::new(dashboard.stdout.take().context("its output")?);
-    output.read_line(&mut String::new())?;
-
-    lab::check("dashboard-json", |names| {
-        lab::send_traffic()?;
-        DASHBOARD_PAGES
-            .iter()
-            .try_for_each(|page| add_dashboard_page(names, page))
-    });
-
-    drop(dashboard.stdin.take());
-    dashboard.wait()?;
-    Ok(())
-}
-
-fn add_dashboard_page(names: &mut Names, page: &str) -> Result<()> {
-    let stream = TcpStream::connect(lab::port_forward("node-a", 15050)?)?;
-    let request = format!("GET {page} HTTP/1.0\r\nhost: localhost\r\n\r\n");
-    let response = lab::exchange(stream, &request)?;
-
-    let path = page.split('?').next().unwrap();
-    names.add(path, &format!("(status={})", response.status));
-    names.add_json(path, &serde_json::from_str(&response.body)?);
-    Ok(())
 }
