@@ -12,7 +12,7 @@ use proc_macro::{Literal, TokenStream, TokenTree};
 // checkout's version, because they must not report an earlier commit.
 const _: Option<&str> = option_env!("CULVERT_CHECKOUT");
 
-/// What `--version` prints after the program's name: `0.1.0 (commit 1a2b3c4d5e6f)`, with `, modified` after the commit if
+/// What `--version` prints after the program's name: `1.2.3 (commit 1a2b3c4d5e6f)`, with `, modified` after the commit if
 /// tracked files differ from it.
 #[proc_macro]
 pub fn version(_: TokenStream) -> TokenStream {

@@ -37,8 +37,8 @@ pub(crate) struct WaypointArgs {
     connections: Vec<usize>,
     /// Connections in the high-concurrency case, also used to measure memory; 0 skips it
     #[arg(
-        long,
-        visible_alias = "high-concurrency",
+        long = "high-concurrency",
+        value_name = "CONNECTIONS",
         default_value_t = 15_000,
         default_value_if("linkerd", "true", "0")
     )]
@@ -266,9 +266,9 @@ mod tests {
             command.args.estimate(contestants).as_secs()
         };
         let base = ["--rounds", "1", "--seconds", "2", "--connections", "2000"];
-        let minimal = [&base[..], &["--crowd", "0", "--routes", "0"]].concat();
+        let minimal = [&base[..], &["--high-concurrency", "0", "--routes", "0"]].concat();
         assert_eq!((estimate(&minimal, 1), estimate(&minimal, 2)), (23, 26));
-        let large = [&base[..], &["--crowd", "16000", "--routes", "0"]].concat();
+        let large = [&base[..], &["--high-concurrency", "16000", "--routes", "0"]].concat();
         assert_eq!(estimate(&large, 1), 23 + 18 + 8 + 8 + 8);
         assert!(estimate(&[], 2) < 20 * 60, "{}", estimate(&[], 2));
     }
