@@ -80,8 +80,9 @@ struct PluginConfig {
     del_timeout_ms: Option<u32>,
     #[serde(rename = "prevResult", default)]
     previous: Option<Value>,
+    /// libcni writes an empty list as `null`.
     #[serde(rename = "cni.dev/valid-attachments", default)]
-    valid_attachments: Vec<Attachment>,
+    valid_attachments: Option<Vec<Attachment>>,
 }
 
 #[derive(Debug, Deserialize)]
@@ -236,6 +237,7 @@ fn gc(stdin: &[u8]) -> Result<String, CniError> {
     let container_ids = config
         .valid_attachments
         .iter()
+        .flatten()
         .map(|attachment| attachment.container_id.clone())
         .collect();
     if let Ok(body) = serde_json::to_vec(&GcRequest { container_ids }) {

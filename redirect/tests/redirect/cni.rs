@@ -442,3 +442,13 @@ fn status_and_gc_exist_from_version_1_1() {
         )
     );
 }
+
+#[test]
+fn gc_takes_null_for_no_attachments() {
+    let dir = tempfile::tempdir().unwrap();
+    let mut gc = config("1.1.0", dir.path());
+    gc["cni.dev/valid-attachments"] = Value::Null;
+    let fake_agent = agent(dir.path(), EMPTY);
+    assert!(call("GC", "", &gc.to_string()).success);
+    assert_eq!(fake_agent.join().unwrap().1, json!({"ContainerIDs": []}));
+}
