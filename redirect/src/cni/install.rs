@@ -167,7 +167,7 @@ pub(crate) async fn run(settings: Settings, ready: ReadyHandle, drain: DrainSign
         if let Some(delay) = backoff.record(repaired, Instant::now()) {
             warn!(
                 ?delay,
-                "another process keeps removing the CNI plugin; with Cilium, set `cni.exclusive=false`"
+                "another process keeps changing the CNI configuration; if that is Cilium, set `cni.exclusive=false`"
             );
             tokio::select! {
                 () = tokio::time::sleep(delay) => {}

@@ -127,13 +127,14 @@ pub(crate) fn plan(files: &ConfigFiles, desired: &DesiredConfig) -> InstallPlan 
     } else {
         desired.mode
     };
-    let updated = with_plugin(list, &desired.entry);
     let mut changes = Vec::new();
     let name = match mode {
         InstallMode::Chained => conflist_name(first),
         _ => desired.owned_file.clone(),
     };
-    if parse_file(files, &name).as_ref() != Some(&updated) {
+    let current = parse_file(files, &name);
+    let updated = with_plugin(list, &desired.entry);
+    if current.and_then(with_plugin_last).as_ref() != Some(&updated) {
         changes.push(FileChange::Write {
             name: name.clone(),
             list: updated,
@@ -343,6 +344,15 @@ fn with_plugin(mut list: Map<String, Value>, entry: &Value) -> Value {
         plugins.push(entry.clone());
     }
     Value::Object(list)
+}
+
+/// Moves our entry to the end, to compare a list with the desired one. Other installers, such as Linkerd's, insist on the last place,
+/// so any will do but the first, where the pod has no interface yet.
+fn with_plugin_last(mut list: Value) -> Option<Value> {
+    let plugins = list.get_mut("plugins")?.as_array_mut()?;
+    let position = plugins.iter().position(is_ours).filter(|at| *at > 0)?;
+    plugins[position..].rotate_left(1);
+    Some(list)
 }
 
 /// A file's current content, if it is valid JSON.

@@ -137,6 +137,33 @@ fn chained_mode_appends_the_plugin_exactly_once() {
 }
 
 #[test]
+fn another_installer_may_have_the_last_place() {
+    let list =
+        |plugins: &[&Value]| json!({"cniVersion": "1.0.0", "name": "pods", "plugins": plugins});
+    let [ptp, linkerd] = ["ptp", "linkerd-cni"].map(|kind| json!({"type": kind}));
+    let ours = our_entry();
+    let name = "10-pods.conflist";
+
+    let primary = (name, list(&[&ptp, &linkerd]));
+    let shared = list(&[&ptp, &ours, &linkerd]);
+    check(
+        &[(OWNED, shared.clone()), primary],
+        InstallMode::Owned,
+        &[],
+        OWNED,
+    );
+    check(&[(name, shared)], InstallMode::Chained, &[], name);
+
+    let repaired = [write(name, list(&[&ptp, &linkerd, &ours]))];
+    for wrong in [
+        list(&[&ours, &ptp, &linkerd]),
+        list(&[&ptp, &ours, &ours, &linkerd]),
+    ] {
+        check(&[(name, wrong)], InstallMode::Chained, &repaired, name);
+    }
+}
+
+#[test]
 fn chained_mode_replaces_a_json_primary_with_a_conflist() {
     let single = json!({"name": "pods", "type": "bridge"});
     let list = json!({"cniVersion": "0.3.1", "name": "pods", "plugins": [single, our_entry()]});
