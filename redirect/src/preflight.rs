@@ -159,7 +159,11 @@ pub fn run(arguments: &Arguments, settings_error: Option<ConfigError>) -> (Strin
     // Culvert's own pod network may read `cilium-config`, whose settings then describe no Cilium.
     let is_foreign = !checks::has_own_pod_network(&files, &arguments.owned_cni_config_filename);
     if is_foreign && (arguments.in_cluster || arguments.kubeconfig.is_some()) {
-        findings.extend(gather::cluster(arguments.kubeconfig.as_deref(), probes));
+        findings.extend(gather::cluster(
+            arguments.kubeconfig.as_deref(),
+            &files,
+            probes,
+        ));
     }
     if arguments.agent_settings
         && let Some(error) = settings_error

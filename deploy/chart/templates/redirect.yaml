@@ -38,6 +38,10 @@ rules:
   resources: [felixconfigurations]
   resourceNames: [default]
   verbs: [get]
+- apiGroups: [apps]
+  resources: [daemonsets]
+  resourceNames: [calico-node]
+  verbs: [get]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding

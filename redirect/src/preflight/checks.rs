@@ -3,6 +3,8 @@
 
 use std::collections::BTreeMap;
 
+use serde_json::Value;
+
 use super::{Finding, Level};
 use crate::cni::install::conflist;
 use crate::cni::install::conflist::{DesiredConfig, InstallMode};
@@ -24,6 +26,22 @@ fn primary_plugins(files: &CniFiles, owned_file: &str) -> Vec<String> {
     let mut configs = files.clone().unwrap_or_default();
     configs.retain(|name, _| conflist::is_configuration(name));
     conflist::primary_plugins(&configs, owned_file)
+}
+
+/// The plugins of all configurations, because Multus delegates to one that is not the first.
+fn all_plugins(files: &CniFiles) -> impl Iterator<Item = Value> {
+    let configs = files
+        .iter()
+        .flatten()
+        .filter(|(name, _)| conflist::is_configuration(name));
+    let configs = configs
+        .filter_map(|(_, content)| serde_json::from_slice::<Value>(content.as_ref().ok()?).ok());
+    configs.flat_map(|config| {
+        config["plugins"]
+            .as_array()
+            .cloned()
+            .unwrap_or_else(|| vec![config])
+    })
 }
 
 pub(crate) fn has_own_pod_network(files: &CniFiles, owned_file: &str) -> bool {
@@ -123,12 +141,7 @@ pub(crate) fn conntrack(usage: &Option<ConntrackUsage>) -> Option<Finding> {
 /// AWS VPC CNI: security groups for pods in strict mode route the kubelet's probes through the VPC. AWS requires
 /// `net.ipv4.tcp_early_demux=0` on such nodes, which distinguishes them from nodes where strict is merely the default.
 pub(crate) fn security_groups(files: &CniFiles, tcp_early_demux: &str) -> Option<Finding> {
-    let lists = files.iter().flatten().filter_map(|(_, content)| {
-        serde_json::from_slice::<serde_json::Value>(content.as_ref().ok()?).ok()
-    });
-    let mut plugins =
-        lists.flat_map(|list| list["plugins"].as_array().cloned().unwrap_or_default());
-    let strict = plugins
+    let strict = all_plugins(files)
         .any(|plugin| plugin["type"] == "aws-cni" && plugin["podSGEnforcingMode"] != "standard");
     (strict && tcp_early_demux.trim() == "0").then(|| {
         Finding::problem(
@@ -157,6 +170,89 @@ pub(crate) fn resolver(text: &Result<String, String>) -> Finding {
         false => Finding::ok(CHECK, servers.join(", ")),
         true => Finding::problem(CHECK, Level::Warning, "no name server", CHANGE),
     }
+}
+
+/// Checks the settings of Cilium and Calico. `get` reads an object from the API server, and returns `None` if it does not exist.
+pub(crate) fn cni_settings(
+    files: &CniFiles,
+    probes: ProbeMode,
+    get: impl Fn(&str) -> Result<Option<Value>, String>,
+) -> Vec<Finding> {
+    const CILIUM: &str = "/api/v1/namespaces/kube-system/configmaps/cilium-config";
+    const FELIX: &str = "/apis/crd.projectcalico.org/v1/felixconfigurations/default";
+    const CALICO_NODE: &str = "/apis/apps/v1/namespaces/kube-system/daemonsets/calico-node";
+    let get = |path: &str| get(path).map_err(|cause| format!("{path}: {cause}"));
+    let has_plugin = |kind: &str| all_plugins(files).any(|plugin| plugin["type"] == kind);
+    let unreadable = |cause| {
+        let change = "use a --kubeconfig with permission to read it";
+        vec![Finding::problem(
+            "settings of the CNI",
+            Level::Warning,
+            cause,
+            change,
+        )]
+    };
+    let not_found = |cni, object| {
+        let message = format!(
+            "the node uses it, but its settings are not in {object}, and some would bypass waypoints"
+        );
+        let change = format!("compare them with what docs/platforms.md requires of {cni}");
+        vec![Finding::problem(cni, Level::Warning, message, change)]
+    };
+
+    let mut findings = match get(CILIUM) {
+        Ok(Some(config_map)) => cilium(&settings_in(&config_map["data"]), probes),
+        Ok(None) if has_plugin("cilium-cni") => {
+            not_found("Cilium", "the ConfigMap kube-system/cilium-config")
+        }
+        Ok(None) => Vec::new(),
+        Err(cause) => unreadable(cause),
+    };
+    findings.extend(match get(FELIX) {
+        Ok(Some(felix)) => match get(CALICO_NODE) {
+            Ok(daemon_set) => calico(&felix_settings(&felix, &daemon_set.unwrap_or_default())),
+            Err(cause) => unreadable(cause),
+        },
+        Ok(None) if has_plugin("calico") => not_found("Calico", "the FelixConfiguration default"),
+        Ok(None) => Vec::new(),
+        Err(cause) => unreadable(cause),
+    });
+    findings
+}
+
+fn settings_in(object: &Value) -> CniSettings {
+    let text = |value: &Value| {
+        value
+            .as_str()
+            .map_or_else(|| value.to_string(), str::to_owned)
+    };
+    let fields = object.as_object().into_iter().flatten();
+    fields
+        .map(|(key, value)| (key.clone(), text(value)))
+        .collect()
+}
+
+/// Calico's own manifests set Felix's variables, which override the FelixConfiguration.
+fn felix_settings(configuration: &Value, daemon_set: &Value) -> CniSettings {
+    let mut settings = settings_in(&configuration["spec"]);
+    let containers = daemon_set["spec"]["template"]["spec"]["containers"].as_array();
+    let variables = containers
+        .into_iter()
+        .flatten()
+        .filter_map(|container| container["env"].as_array())
+        .flatten();
+    for variable in variables {
+        let name = variable["name"]
+            .as_str()
+            .and_then(|name| name.strip_prefix("FELIX_"));
+        let key = FELIX_KEYS
+            .into_iter()
+            .find(|key| name.is_some_and(|name| name.eq_ignore_ascii_case(key)));
+        if let Some((key, value)) = key.zip(variable["value"].as_str()) {
+            settings.insert(key.to_owned(), value.to_owned());
+        }
+    }
+    settings
 }
 
 /// Checks Cilium's ConfigMap `cilium-config`.
@@ -209,13 +305,23 @@ pub(crate) fn cilium(settings: &CniSettings, probes: ProbeMode) -> Vec<Finding> 
     findings
 }
 
-/// Checks Calico's FelixConfiguration `default`.
+const FELIX_KEYS: [&str; 3] = [
+    "bpfEnabled",
+    "bpfConnectTimeLoadBalancing",
+    "bpfConnectTimeLoadBalancingEnabled",
+];
+
+/// Checks the settings of Calico's Felix.
 pub(crate) fn calico(settings: &CniSettings) -> Vec<Finding> {
     const CHECK: &str = "Calico";
-    let is_set = |key: &str, value: &str| settings.get(key).is_some_and(|actual| actual == value);
-    let connect_time_lb = !is_set("bpfConnectTimeLoadBalancing", "Disabled");
-    let legacy_disabled = is_set("bpfConnectTimeLoadBalancingEnabled", "false");
-    if is_set("bpfEnabled", "true") && connect_time_lb && !legacy_disabled {
+    let is_set = |key: &str, value: &str| {
+        settings
+            .get(key)
+            .is_some_and(|actual| actual.eq_ignore_ascii_case(value))
+    };
+    let [ebpf, balancing, legacy_balancing] = FELIX_KEYS;
+    if is_set(ebpf, "true") && !is_set(balancing, "Disabled") && !is_set(legacy_balancing, "false")
+    {
         return vec![Finding::problem(
             CHECK,
             Level::Warning,

@@ -8,7 +8,7 @@ use capture::Netns;
 use cluster::{Connection, RequestError};
 use http::Request;
 
-use super::checks::{self, CniFiles, CniSettings, ConntrackUsage};
+use super::checks::{self, CniFiles, ConntrackUsage};
 use super::{Finding, Level};
 use crate::rules::probes::ProbeMode;
 
@@ -82,37 +82,12 @@ pub(super) fn resolv_conf(root: &Path) -> Result<String, String> {
 }
 
 /// Checks the settings of Cilium and Calico. Without a kubeconfig, uses the pod's service account.
-pub(super) fn cluster(kubeconfig: Option<&Path>, probes: ProbeMode) -> Vec<Finding> {
-    const CILIUM: &str = "/api/v1/namespaces/kube-system/configmaps/cilium-config";
-    const CALICO: &str = "/apis/crd.projectcalico.org/v1/felixconfigurations/default";
-    let check_object = |path: &'static str,
-                        field: &'static str,
-                        evaluate: &dyn Fn(&CniSettings) -> Vec<Finding>| {
-        match get_object(kubeconfig, path) {
-            Ok(None) => Vec::new(),
-            Ok(Some(object)) => {
-                let settings = object[field].as_object().into_iter().flatten();
-                let text = |value: &serde_json::Value| match value.as_str() {
-                    Some(text) => text.to_owned(),
-                    None => value.to_string(),
-                };
-                evaluate(
-                    &settings
-                        .map(|(key, value)| (key.clone(), text(value)))
-                        .collect(),
-                )
-            }
-            Err(cause) => vec![Finding::problem(
-                "settings of the CNI",
-                Level::Warning,
-                format!("{path}: {cause}"),
-                "use a --kubeconfig with permission to read it",
-            )],
-        }
-    };
-    let mut findings = check_object(CILIUM, "data", &|settings| checks::cilium(settings, probes));
-    findings.extend(check_object(CALICO, "spec", &checks::calico));
-    findings
+pub(super) fn cluster(
+    kubeconfig: Option<&Path>,
+    files: &CniFiles,
+    probes: ProbeMode,
+) -> Vec<Finding> {
+    checks::cni_settings(files, probes, |path| get_object(kubeconfig, path))
 }
 
 /// Gets an object from the API server. Returns `None` if it does not exist.

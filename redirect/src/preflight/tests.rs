@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 
-use serde_json::Value;
+use serde_json::{Value, json};
 
 use super::checks::{CniSettings, ConntrackUsage};
 use super::*;
@@ -70,6 +70,49 @@ fn each_conflicting_cni_setting_is_reported() {
         &checks::calico(&settings(&[("bpfEnabled", "true"), off])),
         &[],
     );
+}
+
+/// The checks that warn on a node with this plugin, in a cluster with these objects.
+fn cni_warnings(plugin: &str, objects: &[(&str, Value)]) -> Vec<&'static str> {
+    let list = json!({"plugins": [{"type": plugin}]}).to_string();
+    let files = Ok([("10-pods.conflist".to_owned(), Ok(list.into_bytes()))].into());
+    let findings = checks::cni_settings(&files, ProbeMode::Tagged, |path| {
+        let found = objects.iter().find(|(name, _)| path.ends_with(name));
+        Ok(found.map(|(_, object)| object.clone()))
+    });
+    let warnings = findings
+        .iter()
+        .filter(|found| found.level == Level::Warning);
+    warnings.map(|found| found.check).collect()
+}
+
+#[test]
+fn a_cni_whose_settings_are_not_found_gets_a_warning() {
+    assert_eq!(cni_warnings("cilium-cni", &[]), ["Cilium"]);
+    assert_eq!(cni_warnings("calico", &[]), ["Calico"]);
+    assert_eq!(cni_warnings("ptp", &[]), [""; 0]);
+    assert_eq!(
+        cni_warnings("cilium-cni", &[("cilium-config", json!({}))]),
+        [""; 0]
+    );
+}
+
+#[test]
+fn a_variable_of_calico_node_overrides_the_felix_configuration() {
+    let felix = (
+        "felixconfigurations/default",
+        json!({"spec": {"bpfEnabled": false}}),
+    );
+    let container = json!({"env": [{"name": "FELIX_BPFENABLED", "value": "true"}]});
+    let daemon_set = (
+        "calico-node",
+        json!({"spec": {"template": {"spec": {"containers": [container]}}}}),
+    );
+    assert_eq!(
+        cni_warnings("calico", std::slice::from_ref(&felix)),
+        [""; 0]
+    );
+    assert_eq!(cni_warnings("calico", &[felix, daemon_set]), ["Calico"]);
 }
 
 #[test]

@@ -177,6 +177,7 @@ fn manifests(plan: &Plan) -> [Value; 4] {
     let rule = |group, resource, name, verb| json!({"apiGroups": [group], "resources": [resource], "resourceNames": [name], "verbs": [verb]});
     let mut rules = vec![
         rule("", "configmaps", "cilium-config", "get"),
+        rule("apps", "daemonsets", "calico-node", "get"),
         rule(
             "crd.projectcalico.org",
             "felixconfigurations",
