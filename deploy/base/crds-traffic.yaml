@@ -1805,6 +1805,12 @@ spec:
                       outputPayloadToHeader:
                         nullable: true
                         type: string
+                      presence:
+                        enum:
+                          - OPTIONAL
+                          - REQUIRED
+                        nullable: true
+                        type: string
                       spaceDelimitedClaims:
                         items:
                           type: string
@@ -2490,7 +2496,6 @@ spec:
     kind: EnvoyFilter
     listKind: EnvoyFilterList
     plural: envoyfilters
-    shortNames: []
     singular: envoyfilter
   scope: Namespaced
   versions:
@@ -2557,7 +2562,6 @@ spec:
     kind: ProxyConfig
     listKind: ProxyConfigList
     plural: proxyconfigs
-    shortNames: []
     singular: proxyconfig
   scope: Namespaced
   versions:
@@ -2624,7 +2628,6 @@ spec:
     kind: Sidecar
     listKind: SidecarList
     plural: sidecars
-    shortNames: []
     singular: sidecar
   scope: Namespaced
   versions:

@@ -2,7 +2,7 @@
 # With the default values, the chart equals deploy/base. values.schema.json validates the values and rejects unknown keys.
 
 # eks, gke, aks, k3s, k3d, microk8s, minikube or openshift: sets the host directories and security settings that the
-# platform needs (docs/platforms.md). GKE is also detected from its Kubernetes version.
+# platform needs (docs/platforms.md). GKE is also detected from its Kubernetes version or its APIs.
 platform: ""
 
 image:

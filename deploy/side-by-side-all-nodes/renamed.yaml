@@ -384,6 +384,10 @@ rules:
   resources: [felixconfigurations]
   resourceNames: [default]
   verbs: [get]
+- apiGroups: [apps]
+  resources: [daemonsets]
+  resourceNames: [calico-node]
+  verbs: [get]
 ---
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRoleBinding
@@ -683,7 +687,7 @@ spec:
         - {"name":"POD_NAMESPACE","valueFrom":{"fieldRef":{"fieldPath":"metadata.namespace"}}}
         - {"name":"NODE_NAME","valueFrom":{"fieldRef":{"fieldPath":"spec.nodeName"}}}
         - {"name":"INSTANCE_IP","valueFrom":{"fieldRef":{"fieldPath":"status.podIP"}}}
-        - {"name":"ZTUNNEL_RESOURCE_CPU_REQUEST","valueFrom":{"resourceFieldRef":{"resource":"requests.cpu"}}}
+        - {"name":"ZTUNNEL_RESOURCE_CPU_REQUEST","valueFrom":{"resourceFieldRef":{"divisor":"1","resource":"requests.cpu"}}}
         - {"name":"RUST_LOG","value":"info"}
         - {"name":"RUST_BACKTRACE","value":"1"}
         - {"name":"LOG_FORMAT","value":"json"}

@@ -344,6 +344,26 @@ fn a_platform_sets_the_node_directories_unless_overridden() -> Result<()> {
 }
 
 #[test]
+fn gke_is_detected_from_what_argo_cd_passes() -> Result<()> {
+    let home = tempfile::tempdir()?;
+    let arguments = [
+        "template",
+        "culvert",
+        CHART,
+        "--namespace",
+        "istio-system",
+        "--api-versions",
+        "nodemanagement.gke.io/v1alpha1",
+    ];
+    let rendered = by_name(parse_cached(&Helm.run(home.path(), &arguments)?)?)?;
+    assert_eq!(
+        changes(&helm(&["platform=gke"])?, &rendered),
+        BTreeMap::new()
+    );
+    Ok(())
+}
+
+#[test]
 fn ztunnel_pods_take_labels_but_keep_their_own() -> Result<()> {
     let label = ZTUNNEL.replace("/template/spec", "/template/metadata/labels/tier");
     check(&["ztunnel.podLabels.tier=node"], &[(&label, json!("node"))])?;

@@ -157,7 +157,7 @@ pub fn render(values: &Values, target: Target) -> Result<Rendered, Error> {
         "Values": values,
         "Chart": {"AppVersion": VERSION},
         "Release": {"Name": RELEASE, "Namespace": NAMESPACE, "IsUpgrade": target.is_upgrade},
-        "Capabilities": {"KubeVersion": {"Version": target.kubernetes_version}},
+        "Capabilities": {"KubeVersion": {"Version": target.kubernetes_version}, "APIVersions": []},
     }));
 
     let shared = Arc::new(OnceLock::new());

@@ -311,7 +311,7 @@ impl Crd {
             .collect();
         let categories = self.kind.is_istio().then(|| "istio-io".to_owned());
         let categories = Vec::from_iter(categories.into_iter().chain([group.replace('.', "-")]));
-        json!({
+        let mut definition = json!({
             "apiVersion": "apiextensions.k8s.io/v1", "kind": "CustomResourceDefinition",
             "metadata": {
                 "name": format!("{plural}.{group}"), "labels": {"app": "istiod"},
@@ -323,12 +323,19 @@ impl Crd {
                 "names": {
                     "kind": self.kind.name(), "listKind": format!("{}List", self.kind.name()),
                     "plural": plural, "singular": self.kind.name().to_lowercase(),
-                    "shortNames": Vec::from_iter(Some(self.short_name).filter(|name| !name.is_empty())),
+                    "shortNames": [self.short_name],
                     "categories": categories,
                 },
                 "versions": versions,
             },
-        })
+        });
+        // The API server drops an empty list, which GitOps tools would show as drift.
+        if self.short_name.is_empty()
+            && let Some(names) = definition["spec"]["names"].as_object_mut()
+        {
+            names.retain(|key, _| key != "shortNames");
+        }
+        definition
     }
 }
 

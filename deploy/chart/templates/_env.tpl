@@ -158,7 +158,7 @@ whose entries replace those of the same name. They come last, so that they can r
 - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
 - {name: NODE_NAME, valueFrom: {fieldRef: {fieldPath: spec.nodeName}}}
 - {name: INSTANCE_IP, valueFrom: {fieldRef: {fieldPath: status.podIP}}}
-- {name: ZTUNNEL_RESOURCE_CPU_REQUEST, valueFrom: {resourceFieldRef: {resource: requests.cpu}}}
+- {name: ZTUNNEL_RESOURCE_CPU_REQUEST, valueFrom: {resourceFieldRef: {resource: requests.cpu, divisor: "1"}}}
 {{- with (.Values.ztunnel.limits).cpu }}
 - {name: ZTUNNEL_RESOURCE_CPU_LIMIT, value: {{ quote . }}}
 {{- end }}

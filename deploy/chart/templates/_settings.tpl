@@ -27,7 +27,9 @@ release replaces with its own. */ -}}
 {{- fail "Istio is installed in istio-system, and this install has the same names: add --set revision=culvert and follow docs/guides/migrating-from-istio.md" }}
 {{- end }}
 
-{{- $platform := .Values.platform | default $global.platform | default (contains "-gke" .Capabilities.KubeVersion.Version | ternary "gke" "") }}
+{{- /* Argo CD passes the version without its suffix, but it passes the APIs. */}}
+{{- $isGke := or (contains "-gke" .Capabilities.KubeVersion.Version) (has "nodemanagement.gke.io/v1alpha1" .Capabilities.APIVersions) }}
+{{- $platform := .Values.platform | default $global.platform | default ($isGke | ternary "gke" "") }}
 {{- $k3s := "/var/lib/rancher/k3s/agent/etc/cni/net.d" }}
 {{- $folders := get (dict
   "gke" (dict "binDir" "/home/kubernetes/bin")

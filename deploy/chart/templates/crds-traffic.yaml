@@ -1806,6 +1806,12 @@ spec:
                       outputPayloadToHeader:
                         nullable: true
                         type: string
+                      presence:
+                        enum:
+                          - OPTIONAL
+                          - REQUIRED
+                        nullable: true
+                        type: string
                       spaceDelimitedClaims:
                         items:
                           type: string
@@ -2491,7 +2497,6 @@ spec:
     kind: EnvoyFilter
     listKind: EnvoyFilterList
     plural: envoyfilters
-    shortNames: []
     singular: envoyfilter
   scope: Namespaced
   versions:
@@ -2558,7 +2563,6 @@ spec:
     kind: ProxyConfig
     listKind: ProxyConfigList
     plural: proxyconfigs
-    shortNames: []
     singular: proxyconfig
   scope: Namespaced
   versions:
@@ -2625,7 +2629,6 @@ spec:
     kind: Sidecar
     listKind: SidecarList
     plural: sidecars
-    shortNames: []
     singular: sidecar
   scope: Namespaced
   versions:

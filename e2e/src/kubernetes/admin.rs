@@ -100,14 +100,12 @@ impl Admin {
     ///
     /// # Errors
     /// The API server rejects the object.
-    pub async fn dry_run(&self, object: &Value) -> Result<()> {
+    pub async fn dry_run(&self, object: &Value) -> Result<Value> {
         let path = path(object)?;
         let body = Some(("application/apply-patch+yaml", object));
         let url = format!("{path}?dryRun=All&fieldValidation=Strict&fieldManager=test&force=true");
         let checked = self.call(Method::PATCH, &url, body).await;
-        checked
-            .map(drop)
-            .with_context(|| format!("checking {path}"))
+        checked.with_context(|| format!("checking {path}"))
     }
 
     /// Applies a JSON merge patch to an object's status. Returns false on a resource version conflict.

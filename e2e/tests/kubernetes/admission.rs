@@ -179,7 +179,7 @@ async fn invalid_resources_are_rejected_with_their_cause_and_valid_ones_are_admi
         .into_iter()
         .map(|object| (object, "is longer than"));
     for (object, message) in table(INVALID)?.into_iter().chain(too_long) {
-        match cluster.dry_run(&object).await {
+        match cluster.dry_run(&object).await.map(drop) {
             Err(error) if format!("{error:#}").contains(message) => {}
             other => failures.push(format!(
                 "expected {message:?}: {:?}",

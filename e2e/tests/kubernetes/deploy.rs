@@ -68,6 +68,36 @@ async fn every_object_passes_strict_validation_and_every_pod_is_admitted() -> Re
     Ok(())
 }
 
+/// The paths at which `stored` does not have what was `written`. Server-side apply compares a `resourceFieldRef` as a whole.
+fn drift(written: &Value, stored: &Value, at: &str) -> Vec<String> {
+    match written {
+        Value::Object(fields) if !at.ends_with("/resourceFieldRef") => fields
+            .iter()
+            .flat_map(|(key, value)| drift(value, &stored[key], &format!("{at}/{key}")))
+            .collect(),
+        Value::Array(items) if stored.as_array().map(Vec::len) == Some(items.len()) => items
+            .iter()
+            .enumerate()
+            .flat_map(|(index, item)| drift(item, &stored[index], &format!("{at}/{index}")))
+            .collect(),
+        _ if written == stored => Vec::new(),
+        _ => vec![format!("{at}: {written} became {stored}")],
+    }
+}
+
+#[tokio::test]
+async fn every_object_is_stored_as_it_is_written() -> Result<()> {
+    let objects = deploy::objects()?;
+    let cluster = prepared_cluster(&objects).await?;
+    let mut drifted = Vec::new();
+    for object in &objects {
+        let name = format!("{} {}", object["kind"], object["metadata"]["name"]);
+        drifted.extend(drift(object, &cluster.dry_run(object).await?, &name));
+    }
+    assert_eq!(drifted, [""; 0]);
+    Ok(())
+}
+
 /// Resources modelled on Istio's published samples.
 const SAMPLES: [&str; 2] = [
     include_str!("../../../crates/kinds/tests/samples/mesh.yaml"),
