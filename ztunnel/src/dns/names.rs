@@ -135,7 +135,8 @@ fn find<'a>(
 ) -> Option<ServiceMatch<'a>> {
     let exact = |name: &str| {
         let service = by_host(store, domains, client, name)?;
-        is_trusted(domains, client, service).then_some((service, MatchKind::Exact))
+        (has_addresses(domains, service) && is_trusted(domains, client, service))
+            .then_some((service, MatchKind::Exact))
     };
     let any = |name: &str| by_name(store, domains, client, name);
     let member = || {
@@ -256,28 +257,24 @@ fn with_expansions<T>(
     expansions.iter().find_map(|name| lookup(name))
 }
 
-/// The service with exactly this name, or else the most specific wildcard match.
+/// The service with exactly this name, or else the most specific wildcard match. `None` if that one has no address, so that a
+/// wider wildcard does not answer in its place.
 fn by_name<'a>(
     store: &'a Store,
     domains: &Domains,
     client: Client<'_>,
     name: &str,
 ) -> Option<(&'a Arc<Service>, MatchKind)> {
-    let lookup = |host: &str| {
-        let service = by_host(store, domains, client, host);
+    let service = mesh::egress::matching_hosts(name).find_map(|host| {
+        let service = by_host(store, domains, client, &host);
         service.filter(|service| may_answer(domains, client, service, name))
+    })?;
+    let kind = if *service.hostname == *name {
+        MatchKind::Exact
+    } else {
+        MatchKind::Wildcard
     };
-    if let Some(service) = lookup(name) {
-        return Some((service, MatchKind::Exact));
-    }
-    let mut rest = name;
-    while let Some((_, parent)) = rest.split_once('.') {
-        if let Some(service) = lookup(&format!("*.{parent}")) {
-            return Some((service, MatchKind::Wildcard));
-        }
-        rest = parent;
-    }
-    None
+    has_addresses(domains, service).then_some((service, kind))
 }
 
 /// In the cluster's domain, a service of another namespace than the client's answers only for names in its namespace's
@@ -295,7 +292,7 @@ fn may_answer(domains: &Domains, client: Client<'_>, service: &Service, name: &s
     }
 }
 
-/// Chooses among the services of a host that are visible to the client and can have addresses. In order of preference:
+/// Chooses among the services of a host that are visible to the client. In order of preference: one with addresses,
 /// the client's namespace, a canonical service, the preferred namespace, the oldest.
 fn by_host<'a>(
     store: &'a Store,
@@ -305,16 +302,21 @@ fn by_host<'a>(
 ) -> Option<&'a Arc<Service>> {
     store
         .services_by_host(host)
-        .filter(|service| !service.vips.is_empty() || is_kubernetes_service(domains, service))
         .filter(|service| service.is_visible_to(Some(client.namespace)))
         .min_by_key(|service| {
             Reverse((
+                has_addresses(domains, service),
                 *service.namespace == *client.namespace,
                 service.canonical,
                 domains.preferred_namespace.as_ref() == Some(&service.namespace),
                 Reverse(service.entry.as_ref().map(|entry| entry.created)),
             ))
         })
+}
+
+/// An entry has none if it has only ranges, or `resolution: NONE` and no `addresses`.
+fn has_addresses(domains: &Domains, service: &Service) -> bool {
+    !service.vips.is_empty() || is_kubernetes_service(domains, service)
 }
 
 /// Whether the hostname is that of a Kubernetes Service. Without a VIP, such a service is headless.

@@ -368,6 +368,28 @@ fn an_external_host_without_a_vip_is_forwarded() {
 }
 
 #[test]
+fn a_host_without_a_vip_is_forwarded_under_a_wildcard_that_has_one() {
+    let store = store(vec![
+        service("shop", "*.example.com", &["240.0.0.1"]),
+        service("shop", "db.example.com", &[]),
+        service("shop", "*.rds.example.com", &[]),
+        service("shop", "api.rds.example.com", &["240.0.0.2"]),
+        service("shop", "both.example.com", &[]),
+        service("bank", "both.example.com", &["240.0.0.3"]),
+    ]);
+    for (host, expected) in [
+        ("db.example.com", "forward"),
+        ("db.example.com.shop.svc.cluster.local", "forward"),
+        ("orders.rds.example.com", "forward"),
+        ("api.rds.example.com", "240.0.0.2"),
+        ("both.example.com", "240.0.0.3"),
+        ("www.example.com", "240.0.0.1"),
+    ] {
+        check(&store, host, expected);
+    }
+}
+
+#[test]
 fn other_classes_are_forwarded() {
     let store = store(vec![service(
         "shop",
