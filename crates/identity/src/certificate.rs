@@ -45,6 +45,9 @@ pub enum CertificateError {
     /// A [`crate::CertificateFeed`] has failed. The text names it.
     #[error("{0}")]
     Feed(String),
+    /// A [`crate::CertificateFeed`] works, but can attest only a pod that runs.
+    #[error("no pod with this identity has a process on this node yet")]
+    NoProcess,
     /// The CA did not respond in time.
     #[error("certificate request for {identity} timed out after {after:?} at {ca}")]
     TimedOut {

@@ -135,6 +135,13 @@ pub enum CertificateState {
     Unavailable(CertificateError),
 }
 
+impl CertificateState {
+    /// Whether the certificate is missing only because no pod with the identity runs.
+    pub fn awaits_process(&self) -> bool {
+        matches!(self, Self::Unavailable(CertificateError::NoProcess))
+    }
+}
+
 /// An identity and the state of its certificate.
 #[derive(Debug, Clone)]
 pub struct CertificateStatus {
@@ -383,7 +390,7 @@ impl Certificates {
             }
             Signer::Feed(feed) => self.spawn(
                 "certificate feed",
-                feed::follow(feed, identity, context, publish),
+                feed::follow(feed, identity, context, Arc::clone(&waiting), publish),
             ),
         };
         Entry {

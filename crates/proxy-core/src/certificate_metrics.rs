@@ -28,7 +28,9 @@ pub(crate) fn register(metrics: &Metrics, certificates: Certificates) {
     let expiry = metrics.gauge(EXPIRY.0, &[]);
     metrics.before_scrape(move || {
         let now = SystemTime::now();
-        let periods = certificates.states().into_iter().map(|status| {
+        let states = certificates.states().into_iter();
+        let needed = states.filter(|status| !status.state.awaits_process());
+        let periods = needed.map(|status| {
             let CertificateState::Available { certificate, .. } = status.state else {
                 return None;
             };

@@ -21,8 +21,6 @@ pub(crate) enum AgentError {
     NoEntry(SpiffeId),
     #[error("serves {found}, but the mesh's trust domain is {expected}")]
     OtherTrustDomain { found: String, expected: String },
-    #[error("has nothing to attest: no pod with this identity has a process on this node yet")]
-    NoProcess,
     #[error("has nothing to attest: HOST_PROC {} cannot be read: {error}", path.display())]
     Processes {
         path: PathBuf,

@@ -61,9 +61,16 @@ impl Containers {
         let scanning = tokio::task::spawn_blocking(move || {
             let mut cgroups = HashSet::new();
             let all = processes::of_pods(&proc)?;
-            Ok(all
-                .filter(|process| cgroups.insert(process.cgroup.clone()))
-                .collect())
+            let found =
+                Vec::from_iter(all.filter(|process| cgroups.insert(process.cgroup.clone())));
+            // The node agent always runs. Without this check, every pod would seem to be down.
+            if found
+                .iter()
+                .all(|process| process.pid.cast_unsigned() == std::process::id())
+            {
+                return Err(io::Error::other("it shows no other pod's process"));
+            }
+            Ok(found)
         });
         scanning.await?
     }
@@ -118,5 +125,24 @@ mod tests {
 
         add(proc.path(), 7, "podb/app");
         assert!(!containers.is_current(&found[0]));
+    }
+
+    #[tokio::test]
+    async fn a_pod_is_without_a_process_only_where_other_pods_are_visible() {
+        let proc = tempfile::tempdir().unwrap();
+        let scan = async || {
+            Containers::new(proc.path().into())
+                .of_pods(&["a".into()])
+                .await
+        };
+
+        add(
+            proc.path(),
+            std::process::id().cast_signed(),
+            "podown/ztunnel",
+        );
+        assert!(matches!(scan().await, Err(AgentError::Processes { .. })));
+        add(proc.path(), i32::MAX, "podb/app");
+        assert_eq!(scan().await.unwrap(), []);
     }
 }

@@ -88,17 +88,24 @@ impl DelegatedIdentity {
         let mut attempts = StreamMap::<PodProcess, SvidStream>::new();
         let mut rescan = tokio::time::interval(RESCAN_INTERVAL);
         rescan.set_missed_tick_behavior(MissedTickBehavior::Delay);
+        let mut has_no_process = false;
         loop {
             let (process, response) = tokio::select! {
                 Some(next) = attempts.next() => next,
+                // A connection shows that a container has started.
+                () = sender.wanted(), if has_no_process => {
+                    rescan.reset_immediately();
+                    continue;
+                }
                 _ = rescan.tick() => {
                     let mut earlier = std::mem::take(&mut attempts);
                     for process in self.containers.of_pods(&(self.pods)(sender.identity())).await? {
                         let stream = earlier.remove(&process).unwrap_or_else(|| subscribe(client.clone(), process.pid));
                         attempts.insert(process, stream);
                     }
-                    if attempts.is_empty() {
-                        sender.report(self.agent.failure(&AgentError::NoProcess));
+                    has_no_process = attempts.is_empty();
+                    if has_no_process {
+                        sender.report(CertificateError::NoProcess);
                     }
                     continue;
                 }

@@ -88,7 +88,9 @@ impl StaticConfig {
 }
 
 pub(super) fn config_dump(admin: &AdminState) -> AdminResponse {
-    let states = admin.certificates.states();
+    let mut states = admin.certificates.states();
+    // `ambient check` would report them as failures.
+    states.retain(|status| !status.state.awaits_process());
     let mut certificates: Vec<_> = states.iter().map(certificate_dump).collect();
     certificates.sort_by(|a, b| a.identity.cmp(&b.identity));
 

@@ -47,18 +47,15 @@ pub(super) fn choose(
 
 /// Waits until this process has each certificate that its predecessor has and that a pod still needs, or until the predecessor
 /// exits. Keys are not handed over, so a takeover while the signer is down or misconfigured would cut off working pods.
+/// A pod without a process has no traffic to lose.
 pub(super) async fn wait_for_certificates(
     predecessor: Arc<Predecessor>,
     certificates: Certificates,
     ready: ReadyHandle,
 ) {
     let first_missing = || {
-        let mut identities = certificates
-            .states()
-            .into_iter()
-            .map(|status| status.identity);
-        identities.find(|identity| {
-            predecessor.has_certificate(identity) && certificates.cached(identity).is_none()
+        first_missing(&certificates, |identity| {
+            predecessor.has_certificate(identity)
         })
     };
     let fetched = async {
@@ -81,4 +78,52 @@ pub(super) async fn wait_for_certificates(
         () = warning => {}
     }
     ready.ready();
+}
+
+fn first_missing(
+    certificates: &Certificates,
+    was_certified: impl Fn(&SpiffeId) -> bool,
+) -> Option<SpiffeId> {
+    let states = certificates.states().into_iter();
+    states
+        .filter(|status| !status.state.awaits_process())
+        .map(|status| status.identity)
+        .find(|identity| was_certified(identity) && certificates.cached(identity).is_none())
+}
+
+#[cfg(test)]
+mod tests {
+    use identity::{BoxFuture, CertificateError, CertificateFeed, FeedSender};
+
+    use super::*;
+
+    struct FailingFeed(CertificateError);
+
+    impl CertificateFeed for FailingFeed {
+        fn name(&self) -> &str {
+            "the agent"
+        }
+
+        fn subscribe<'a>(&'a self, _: &'a FeedSender) -> BoxFuture<'a, CertificateError> {
+            Box::pin(std::future::ready(self.0.clone()))
+        }
+    }
+
+    #[tokio::test]
+    async fn a_takeover_waits_for_a_failed_signer_but_not_for_a_pod_without_a_process() {
+        let web: SpiffeId = "spiffe://cluster.local/ns/shop/sa/web".parse().unwrap();
+        for (error, expected) in [
+            (CertificateError::Feed("down".into()), Some(web.clone())),
+            (CertificateError::NoProcess, None),
+        ] {
+            let signer = Signer::Feed(Arc::new(FailingFeed(error)));
+            let certificates = Certificates::with_signer(
+                signer,
+                identity::Config::default(),
+                tokio::runtime::Handle::current(),
+            );
+            certificates.certificate(&web).await.unwrap_err();
+            assert_eq!(first_missing(&certificates, |_| true), expected);
+        }
+    }
 }

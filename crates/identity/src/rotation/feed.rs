@@ -6,7 +6,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use spiffe::SpiffeId;
-use tokio::sync::watch;
+use tokio::sync::{Notify, watch};
 use tokio::time::sleep;
 
 use super::CertificateState;
@@ -29,12 +29,18 @@ pub trait CertificateFeed: Send + Sync {
 pub struct FeedSender {
     identity: SpiffeId,
     context: Arc<FetchContext>,
+    waiting: Arc<Notify>,
     publish: watch::Sender<CertificateState>,
 }
 
 impl FeedSender {
     pub fn identity(&self) -> &SpiffeId {
         &self.identity
+    }
+
+    /// Waits until a connection has asked for the certificate in vain.
+    pub async fn wanted(&self) {
+        self.waiting.notified().await;
     }
 
     /// Replaces the current certificate.
@@ -59,7 +65,7 @@ impl FeedSender {
 
     /// Records why there is no new certificate.
     pub fn report(&self, error: CertificateError) {
-        if self.failure().as_ref() != Some(&error) {
+        if error != CertificateError::NoProcess && self.failure().as_ref() != Some(&error) {
             tracing::warn!(identity = %self.identity, %error, "failed to fetch certificate");
         }
         self.publish.send_replace(match self.current() {
@@ -123,11 +129,13 @@ pub(super) async fn follow(
     feed: Arc<dyn CertificateFeed>,
     identity: SpiffeId,
     context: Arc<FetchContext>,
+    waiting: Arc<Notify>,
     publish: watch::Sender<CertificateState>,
 ) {
     let sender = FeedSender {
         identity,
         context,
+        waiting,
         publish,
     };
     // The agent is on this node, so the delay need not grow.
