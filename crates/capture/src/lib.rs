@@ -6,6 +6,7 @@
 //! - [`processes`]: the processes of each pod
 //! - [`socket`]: original destination, marks, listeners, original-source client sockets
 //! - [`conntrack`]: the original destination of a redirected UDP datagram
+//! - [`in_transit`]: the TCP data that has yet to leave a pod
 //! - [`listener_lookup`]: whether an address has a listener
 //! - [`udp`]: receive captured datagrams, and send datagrams between any two addresses
 //! - [`seqpacket`]: packets over a unix socket, with file descriptors
@@ -21,6 +22,7 @@
 
 pub mod conntrack;
 pub mod contract;
+pub mod in_transit;
 pub mod listener_lookup;
 pub mod memory;
 pub mod netns;

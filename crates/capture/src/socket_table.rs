@@ -6,32 +6,10 @@ use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 /// From linux/tcp_states.h. An unconnected UDP socket is in the state CLOSE.
 const CLOSE: &str = "07";
-const CLOSE_WAIT: &str = "08";
 const LISTEN: &str = "0A";
-
-/// A peer that has not acknowledged this many retransmissions, which take about 3 s, counts as gone.
-const MAX_RETRANSMISSIONS: u32 = 4;
 
 pub fn tcp_listeners() -> io::Result<Vec<SocketAddr>> {
     Ok(local_addresses(&read("tcp")?, Some(LISTEN)))
-}
-
-/// Whether a TCP socket has data that its live peer has yet to acknowledge, or has not read all from a peer that has closed.
-pub fn has_tcp_data_in_transit() -> io::Result<bool> {
-    Ok(read("tcp")?.lines().filter_map(is_in_transit).any(|is| is))
-}
-
-/// A line continues with `st tx_queue:rx_queue tr:tm->when retrnsmt`.
-fn is_in_transit(line: &str) -> Option<bool> {
-    let number = |text| u32::from_str_radix(text, 16).ok();
-    let mut columns = line.split_whitespace().skip(3);
-    let state = columns.next()?;
-    let (unacknowledged, unread) = columns.next()?.split_once(':')?;
-    let retransmissions = number(columns.nth(1)?)?;
-
-    // A SYN or a FIN counts as one byte.
-    let is_sending = number(unacknowledged)? > 1 && retransmissions < MAX_RETRANSMISSIONS;
-    Some(is_sending || state == CLOSE_WAIT && number(unread)? > 0)
 }
 
 /// A connected socket is left out: it receives only from its peer.
@@ -55,7 +33,7 @@ pub fn udp_connections() -> io::Result<Vec<[SocketAddr; 2]>> {
 }
 
 /// The tables of both address families.
-fn read(kind: &str) -> io::Result<String> {
+pub(crate) fn read(kind: &str) -> io::Result<String> {
     let read = |family| std::fs::read_to_string(format!("/proc/thread-self/net/{kind}{family}"));
     match read("6") {
         // IPv6 is compiled out or switched off.
@@ -93,21 +71,6 @@ pub fn parse_address(text: &str) -> Option<SocketAddr> {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    #[test]
-    fn data_is_in_transit_only_to_a_live_peer_or_from_a_closed_one() {
-        for (rest, expected) in [
-            ("01 00000000:00000000 00:00000000 00000000", false),
-            ("01 00001000:00000000 04:00000014 00000000", true),
-            ("01 00001000:00000000 01:00000140 00000004", false),
-            ("04 00000001:00000000 01:00000014 00000000", false),
-            ("01 00000000:00001000 00:00000000 00000000", false),
-            ("08 00000000:00000001 00:00000000 00000000", true),
-        ] {
-            let line = format!("1: 0100007F:1F90 0100007F:3ACD {rest}");
-            assert_eq!(is_in_transit(&line), Some(expected), "{rest}");
-        }
-    }
 
     #[test]
     fn sockets_are_selected_by_state() {

@@ -84,6 +84,13 @@ impl Meter {
         self.received.store(received, Ordering::Relaxed);
     }
 
+    pub(crate) fn of(&self, direction: Direction) -> u64 {
+        match direction {
+            Direction::Sent => self.sent(),
+            Direction::Received => self.received(),
+        }
+    }
+
     pub(crate) fn add_spliced(&self, direction: Direction, bytes: usize) {
         self.spliced.fetch_add(bytes as u64, Ordering::Relaxed);
         self.add(direction, bytes);

@@ -26,6 +26,7 @@ use std::pin::{Pin, pin};
 use std::sync::Arc;
 use std::sync::atomic::{AtomicBool, Ordering};
 use std::task::Poll;
+use std::time::Duration;
 
 use socket2::SockRef;
 use tokio::net::TcpStream;
@@ -41,7 +42,7 @@ use crate::meter::{Direction, Meter};
 use crate::suspended::Attachment;
 
 pub use drain::RESET_GRACE;
-pub(crate) use drain::{COMPLETE_GRACE, flushed, within_grace};
+pub(crate) use drain::{COMPLETE_GRACE, flushed_while_moving, unsent, while_moving, within_grace};
 pub(crate) use reader::RelayBuffer;
 pub use sockets::{SocketPair, TcpRelayEnd, relay_socket_pair, relay_tcp};
 
@@ -208,6 +209,15 @@ impl RelayProgress {
         self.flag(direction).store(true, Ordering::Relaxed);
     }
 
+    /// How long the data of a side that was reset may stand still.
+    fn grace_after(&self, reset_by: Side) -> Duration {
+        if self.is_done(reset_by.direction()) {
+            COMPLETE_GRACE
+        } else {
+            RESET_GRACE
+        }
+    }
+
     /// Records that a side was reset and that its remaining data is being drained.
     pub(crate) fn begin_drain(&self, fault: &RelayFault) {
         self.eof_hidden.store(fault.hides_eof(), Ordering::Relaxed);
@@ -261,11 +271,13 @@ pub(crate) fn relay_h2_stream(
             RelayEnd::Reset { by: Side::Near } => {
                 _ = within_grace(far.stream.signals.flushed()).await
             }
-            RelayEnd::Reset { by: Side::Far } => _ = within_grace(flushed(&near.socket)).await,
+            RelayEnd::Reset { by: Side::Far } => {
+                _ = flushed_while_moving(&near.socket, progress.grace_after(Side::Far)).await
+            }
             RelayEnd::Finished => {
                 // The peer stopped reading. A write to the closed socket would discard what is still unsent.
                 if !progress.is_done(Direction::Sent) {
-                    within_grace(flushed(&near.socket)).await;
+                    flushed_while_moving(&near.socket, COMPLETE_GRACE).await;
                 }
                 near.set_clean_close();
                 far.set_clean_close();
@@ -393,7 +405,7 @@ mod tests {
         let mut guard = SocketGuard::new(client.unwrap());
         let linger = |guard: &SocketGuard| SockRef::from(&guard.socket).linger().unwrap();
         // No destructor runs when the process is killed, so only this option causes the reset.
-        assert_eq!(linger(&guard), Some(std::time::Duration::ZERO));
+        assert_eq!(linger(&guard), Some(Duration::ZERO));
         guard.set_clean_close();
         assert_eq!(linger(&guard), None);
     }

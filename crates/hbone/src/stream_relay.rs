@@ -11,12 +11,13 @@ use std::task::{Context, Poll};
 
 use bytes::Bytes;
 use tokio::io::{AsyncWrite as _, AsyncWriteExt as _};
-use tokio::time::timeout;
 
 use crate::error::TunnelError;
 use crate::meter::{Direction, Meter};
 use crate::poll_budget::{POLL_BUDGET_BYTES, yield_task};
-use crate::relay::{RelayBuffer, RelayEnd, RelayFault, RelayOutcome, RelayProgress, Side, outcome};
+use crate::relay::{
+    RelayBuffer, RelayEnd, RelayFault, RelayOutcome, RelayProgress, Side, outcome, while_moving,
+};
 use crate::stop::StopToken;
 use crate::stream::Stream;
 
@@ -59,7 +60,13 @@ pub fn relay_streams<'a>(
                     Side::Far => (&mut down, pair.far.reset_grace()),
                 };
                 // Boxed, so that the timer adds nothing to the relay's size.
-                let _ = Box::pin(timeout(grace, pair.drain(side, buffer, meter))).await;
+                let position = || meter.of(side.direction());
+                Box::pin(while_moving(
+                    pair.drain(side, buffer, meter),
+                    grace,
+                    position,
+                ))
+                .await;
             }
             fault.into_end(&pair.progress)
         };

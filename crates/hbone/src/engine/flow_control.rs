@@ -21,7 +21,7 @@ const FREE_GROWTH_LIMIT: u32 = 256 * 1024;
 /// kernel buffers can absorb.
 const CONSUMED_FACTOR: u32 = 8;
 
-/// TCP_NOTSENT_LOWAT for the application socket of a bulk stream. The kernel's default limit is 4 MiB or more.
+/// The largest TCP_NOTSENT_LOWAT of an application's socket. The kernel's default limit is 4 MiB or more.
 const NOTSENT_LOWAT: u32 = 1024 * 1024;
 
 /// Bytes that such a socket and the application's socket absorb without any read. Every byte beyond this counts in full
@@ -96,8 +96,8 @@ pub(super) struct RecvWindow {
     /// When the application became blocked or, if it is not blocked, when credit was last granted.
     since: Instant,
     blocked: bool,
-    /// The application socket's unsent bytes are limited to [`NOTSENT_LOWAT`].
-    unsent_limited: bool,
+    /// The limit of the application socket's unsent bytes, in KiB. 0 until one is set.
+    unsent_limit_kib: u16,
 }
 
 impl RecvWindow {
@@ -110,7 +110,7 @@ impl RecvWindow {
             consumed: 0,
             since: now,
             blocked: false,
-            unsent_limited: false,
+            unsent_limit_kib: 0,
         }
     }
 
@@ -121,7 +121,7 @@ impl RecvWindow {
             size: self.size,
             charged: self.charged,
             consumed: self.consumed,
-            unsent_limited: self.unsent_limited,
+            unsent_limited: self.unsent_limit_kib > 0,
         }
     }
 
@@ -143,15 +143,19 @@ impl RecvWindow {
             consumed: state.consumed,
             since: now,
             blocked: false,
-            unsent_limited: state.unsent_limited,
+            // The next write sets the limit that fits the window.
+            unsent_limit_kib: state.unsent_limited.into(),
         })
     }
 
-    /// Once the window has grown, calls `set_limit` to cap the application socket's unsent bytes. It returns true on
-    /// success.
+    /// Calls `set_limit` so that the application's socket queues about one window: the sender takes those bytes for
+    /// delivered. A short stream is spared the call. `set_limit` returns true on success.
     pub(super) fn limit_unsent(&mut self, set_limit: impl FnOnce(u32) -> bool) {
-        if self.charged > 0 && !self.unsent_limited {
-            self.unsent_limited = set_limit(NOTSENT_LOWAT);
+        let limit = self.size.clamp(FREE_GROWTH_LIMIT, NOTSENT_LOWAT);
+        let kib = limit.div_ceil(1024) as u16;
+        let is_short = self.unsent_limit_kib == 0 && self.consumed < limit;
+        if kib != self.unsent_limit_kib && !is_short && set_limit(limit) {
+            self.unsent_limit_kib = kib;
         }
     }
 
@@ -233,7 +237,7 @@ impl RecvWindow {
 
     fn grow(&mut self, limits: &WindowLimits, budget: &mut GrowthBudget) {
         let mut allowed = FREE_GROWTH_LIMIT.max(self.consumed / CONSUMED_FACTOR);
-        if self.unsent_limited {
+        if self.unsent_limit_kib > 0 {
             allowed = allowed.max(self.consumed.saturating_sub(KERNEL_BUFFERED));
         }
         let target = self.size.saturating_mul(2).min(limits.max).min(allowed);
@@ -356,6 +360,21 @@ mod tests {
             sizes.push(window.size / KIB);
             assert!(sizes.len() <= 16, "{sizes:?}");
         }
+    }
+
+    #[test]
+    fn the_limit_of_unsent_bytes_follows_the_window() {
+        let (now, mut budget) = (Instant::now(), GrowthBudget::default());
+        let mut window = RecvWindow::new(64 * KIB, now);
+        let mut set_limits = Vec::new();
+        for bytes in [1000, 1 << 20, 1000, 64 << 20] {
+            pass(&mut window, bytes, now, &mut budget);
+            window.limit_unsent(|limit| {
+                set_limits.push(limit);
+                true
+            });
+        }
+        assert_eq!(set_limits, [FREE_GROWTH_LIMIT, NOTSENT_LOWAT]);
     }
 
     #[test]

@@ -11,11 +11,12 @@ use std::sync::Arc;
 use std::task::{Context, Poll, ready};
 use std::time::Duration;
 
+use capture::in_transit::Marker;
 use http::{Request, Response};
 use socket2::SockRef;
 use tokio::io::{AsyncRead, AsyncWrite, Interest, ReadBuf};
 use tokio::net::TcpStream;
-use tokio::time::{Sleep, sleep, timeout};
+use tokio::time::{Sleep, sleep};
 
 use super::session::{RecvState, SendState, Slot};
 use super::shared::{DirectSink, StreamEvent, TunnelCore, TunnelHandle, register};
@@ -25,7 +26,7 @@ use crate::meter::{Direction, Meter};
 use crate::poll_budget::{POLL_BUDGET_BYTES, yield_task};
 use crate::relay::{
     COMPLETE_GRACE, RESET_GRACE, RelayEnd, RelayFault, RelayOutcome, RelayProgress, Side,
-    SideError, flushed, outcome,
+    SideError, flushed_while_moving, outcome, unsent,
 };
 use crate::role::Role;
 use crate::wire;
@@ -205,6 +206,8 @@ pub(crate) struct NativeRelay {
     /// Detects a reset while the socket is not being read. If `lingers` is set, waits for the socket's flush instead.
     watch: Option<Pin<Box<dyn Future<Output = io::Error> + Send>>>,
     lingers: bool,
+    /// Present while the socket is half-closed, and has data that the tunnel could not take.
+    marker: Option<Marker>,
     /// A reset was detected, so the relay no longer watches for one.
     resetting: bool,
     clean_close: bool,
@@ -215,7 +218,10 @@ pub(crate) struct NativeRelay {
 /// A reset that is delayed until the data ahead of it is forwarded.
 struct PendingReset {
     fault: RelayFault,
+    grace: Duration,
     deadline: Pin<Box<Sleep>>,
+    /// [`NativeRelay::position`] when the deadline was set.
+    position: u64,
 }
 
 impl Future for NativeRelay {
@@ -263,6 +269,7 @@ impl NativeRelay {
             read_size: *READ_SIZE_RANGE.start(),
             watch: None,
             lingers: false,
+            marker: None,
             resetting: false,
             clean_close: false,
             pending_reset: None,
@@ -294,8 +301,18 @@ impl NativeRelay {
         };
         self.progress.begin_drain(&fault);
         self.resetting = true;
-        let deadline = Box::pin(sleep(grace));
-        self.poll_drain(Box::new(PendingReset { fault, deadline }), core, cx)
+        let pending_reset = PendingReset {
+            position: self.position(),
+            deadline: Box::pin(sleep(grace)),
+            grace,
+            fault,
+        };
+        self.poll_drain(Box::new(pending_reset), core, cx)
+    }
+
+    /// A number that grows while data moves.
+    fn position(&self) -> u64 {
+        (self.meter.sent() + self.meter.received()).saturating_sub(unsent(&self.socket) as u64)
     }
 
     /// Forwards the data that a side sent before it was reset.
@@ -316,11 +333,23 @@ impl NativeRelay {
                 || core.session.entry(slot).data.pending().is_none()
                     && self.poll_flushed(cx).is_ready()
         };
-        if drained || pending_reset.deadline.as_mut().poll(cx).is_ready() {
+        if drained || self.poll_stalled(&mut pending_reset, cx).is_ready() {
             return Poll::Ready(pending_reset.fault.into_end(&self.progress));
         }
         self.pending_reset = Some(pending_reset);
         Poll::Pending
+    }
+
+    /// Ready once a whole grace period has passed in which no data moved.
+    fn poll_stalled(&self, reset: &mut PendingReset, cx: &mut Context<'_>) -> Poll<()> {
+        loop {
+            ready!(reset.deadline.as_mut().poll(cx));
+            let position = self.position();
+            if std::mem::replace(&mut reset.position, position) == position {
+                return Poll::Ready(());
+            }
+            reset.deadline.set(sleep(reset.grace));
+        }
     }
 
     /// Waits for the kernel to send what was written to the socket.
@@ -328,7 +357,7 @@ impl NativeRelay {
         if !std::mem::replace(&mut self.lingers, true) {
             let socket = Arc::clone(&self.socket);
             self.watch = Some(Box::pin(async move {
-                let _ = timeout(COMPLETE_GRACE, flushed(&socket)).await;
+                flushed_while_moving(&socket, COMPLETE_GRACE).await;
                 io::ErrorKind::BrokenPipe.into()
             }));
         }
@@ -359,6 +388,11 @@ impl NativeRelay {
                 Ok(written) => {
                     self.meter.add(Direction::Received, written);
                     core.consume(slot, written);
+                    core.session.entry(slot).window.limit_unsent(|bytes| {
+                        SockRef::from(&*self.socket)
+                            .set_tcp_notsent_lowat(bytes)
+                            .is_ok()
+                    });
                 }
                 Err(error) if error.kind() == io::ErrorKind::WouldBlock => {}
                 Err(error) => return Poll::Ready(RelayFault::near(error)),
@@ -419,6 +453,9 @@ impl NativeRelay {
             let Poll::Ready(capacity) = core.poll_capacity(slot, cx) else {
                 if self.resetting {
                     return Poll::Pending;
+                }
+                if self.marker.is_none() && self.progress.is_done(Direction::Received) {
+                    self.marker = Marker::new(&*self.socket).ok();
                 }
                 return self.poll_reset(cx);
             };

@@ -3,17 +3,28 @@
 
 use std::future::poll_fn;
 use std::io;
+use std::pin::pin;
 use std::task::Poll;
 
+use capture::in_transit::Marker;
+use socket2::SockRef;
 use tokio::io::Interest;
 use tokio::net::TcpStream;
 
+use super::drain::flushed;
 use super::reader::{RelayBuffer, SocketReader};
 use super::sink::Sink;
 use super::splice::{self, SpliceExit};
 use super::{RESET_GRACE, RelayFault, RelayProgress, Side, SideError};
 use crate::meter::{Direction, Meter};
 use crate::poll_budget::POLL_BUDGET_BYTES;
+
+/// TCP_NOTSENT_LOWAT of a socket that is written. Its sender takes these bytes for delivered, and the kernel's default is 4 MiB or
+/// more. Bytes in flight do not count, so it does not limit a path with a long round trip.
+const MAX_UNSENT: u32 = 128 * 1024;
+
+/// A direction that has carried less than this is spared the system calls that watch the kernel's queue.
+const MIN_WATCHED_BYTES: u64 = 32 * 1024;
 
 /// Which end of the direction failed.
 pub(super) enum CopyFault {
@@ -33,11 +44,27 @@ pub(crate) async fn forward<S: Sink>(
 ) -> RelayFault {
     let (source_side, sink_side) = Side::ends_of(direction);
     match copy(reader, sink, meter, direction, progress).await {
-        Ok(()) => progress.set_done(direction),
+        Ok(()) => {}
         Err(CopyFault::Source(error)) => return RelayFault::new(source_side, error),
         Err(CopyFault::Sink(error)) => return RelayFault::new(sink_side, error),
     }
+    // Nobody could reset a closed socket, so its peer would hang if the pod's network went before the last bytes.
+    if let Some(to) = sink
+        .socket()
+        .filter(|_| meter.of(direction) >= MIN_WATCHED_BYTES)
+    {
+        Box::pin(flushed_or_reset(to, reader.socket())).await;
+    }
+    progress.set_done(direction);
     RelayFault::new(source_side, Box::pin(wait_reset(reader.socket())).await)
+}
+
+async fn flushed_or_reset(sink: &TcpStream, source: &TcpStream) {
+    tokio::select! {
+        biased;
+        () = flushed(sink) => {}
+        _ = wait_reset(source) => {}
+    }
 }
 
 async fn copy<S: Sink>(
@@ -48,10 +75,30 @@ async fn copy<S: Sink>(
     progress: &RelayProgress,
 ) -> Result<(), CopyFault> {
     let mut moved = 0;
+    let mut is_limited = false;
     loop {
+        if !is_limited && meter.of(direction) >= MIN_WATCHED_BYTES {
+            is_limited = true;
+            // If this fails, the kernel's queue only stays longer.
+            let _ = sink
+                .socket()
+                .map(|to| SockRef::from(to).set_tcp_notsent_lowat(MAX_UNSENT));
+        }
         // First, because a resumed relay may start with buffered bytes.
         while !reader.buffer.is_empty() {
-            let sent = send(reader.half.as_ref(), &mut reader.buffer, sink).await?;
+            let attempt = poll_fn(|cx| Poll::Ready(sink.poll_send(cx, &mut reader.buffer)));
+            let sent = if let Poll::Ready(result) = attempt.await {
+                result.map_err(CopyFault::Sink)?
+            } else {
+                // Boxed: the future is large, and most connections never block.
+                Box::pin(send_when_ready(
+                    reader.half.as_ref(),
+                    &mut reader.buffer,
+                    sink,
+                    progress,
+                ))
+                .await?
+            };
             meter.add(direction, sent);
             moved += sent;
         }
@@ -92,20 +139,23 @@ async fn finish<S: Sink>(sink: &mut S, progress: &RelayProgress) -> Result<(), C
         .map_err(CopyFault::Sink)
 }
 
-/// Sends some of the buffered bytes. The source is not read while the sink is blocked, so it is watched for a reset.
-async fn send<S: Sink>(
+/// Sends some of the buffered bytes to a sink that is blocked. The source is not read meanwhile, so it is watched for a reset.
+async fn send_when_ready<S: Sink>(
     source: &TcpStream,
     buffer: &mut RelayBuffer,
     sink: &mut S,
+    progress: &RelayProgress,
 ) -> Result<usize, CopyFault> {
-    if let Poll::Ready(result) = poll_fn(|cx| Poll::Ready(sink.poll_send(cx, buffer))).await {
-        return result.map_err(CopyFault::Sink);
-    }
     buffer.compact();
-    let mut reset = Box::pin(wait_reset_and_grace(source));
+    let mut reset = pin!(wait_reset_and_grace(source));
+    let mut marker = None;
     poll_fn(|cx| {
         if let Poll::Ready(result) = sink.poll_send(cx, buffer) {
             return Poll::Ready(result.map_err(CopyFault::Sink));
+        }
+        // A blocked socket shows its queue in the kernel's table, but a blocked stream does not.
+        if marker.is_none() && sink.socket().is_none() && progress.is_done(Direction::Received) {
+            marker = Marker::new(source).ok();
         }
         reset
             .as_mut()

@@ -11,8 +11,8 @@ use super::from_socket::forward;
 use super::reader::SocketReader;
 use super::sink::TcpSink;
 use super::{
-    RelayEnd, RelayOutcome, RelayProgress, Side, SocketGuard, flushed, outcome, run_both,
-    within_grace,
+    RelayEnd, RelayOutcome, RelayProgress, Side, SocketGuard, flushed_while_moving, outcome,
+    run_both,
 };
 use crate::meter::{Direction, Meter};
 
@@ -100,7 +100,7 @@ pub fn relay_socket_pair<S: Fn() -> bool + Send + Sync>(
         match end {
             RelayEnd::Reset { by } => {
                 let other = if by == Side::Near { &far } else { &near };
-                within_grace(flushed(&other.socket)).await;
+                flushed_while_moving(&other.socket, progress.grace_after(by)).await;
             }
             RelayEnd::Finished => {
                 near.set_clean_close();

@@ -385,6 +385,7 @@ async fn a_relay_dropped_before_it_ran_resets_both_sides() {
 #[tokio::test]
 async fn buffering_for_a_stalled_reader_is_bounded_and_lossless() {
     let config = Config {
+        initial_window: 256 * 1024,
         stream_window: 256 * 1024,
         send_buffer: 128 * 1024,
         ..config()
@@ -395,7 +396,8 @@ async fn buffering_for_a_stalled_reader_is_bounded_and_lossless() {
     let (mut server, _) = soon(listener.accept()).await.unwrap();
     let written = soon(fill(&client, &mesh.meter)).await;
     let buffered = mesh.meter.sent() - mesh.server.meter.received();
-    assert!(buffered >= 256 * 1024, "the window was used: {buffered}");
+    // The receiver grants new credit only once half of the window is consumed.
+    assert!(buffered > 128 * 1024, "the window was used: {buffered}");
     assert!(
         buffered <= 384 * 1024,
         "window and send buffer bound it: {buffered}"
@@ -650,7 +652,8 @@ async fn data_in_the_kernel_buffer_arrives_after_a_clean_close() {
     let relay = tokio::spawn(async move { stream.relay(captured, &meter, &stop).await });
     let (mut server, _) = listener.accept().await.unwrap();
     application.shutdown().await.unwrap();
-    let response = pattern(7, MIB / 2);
+    // More than the application's buffer, and no more than the relay lets its socket queue.
+    let response = pattern(7, MIB / 4);
     server.write_all(&response).await.unwrap();
     drop(server);
     // The relay finishes before the application reads its first byte.
