@@ -117,14 +117,21 @@ impl Resolver {
             host: host.to_owned(),
             error,
         })?;
-        self.record_name(resolved, &query, &response);
+        self.record_name(mesh, workload, resolved, &query, &response);
         let addresses = message::addresses_in(&response, family);
         addresses.first().copied().ok_or_else(no_address)
     }
 
     /// Records the name for which one of the node's servers has returned addresses. A name in the cluster's domain, as that
     /// of an ExternalName Service, stands for its first alias outside it.
-    pub(crate) fn record_name(&self, resolved: &ResolvedNames, query: &Query, response: &[u8]) {
+    pub(crate) fn record_name(
+        &self,
+        mesh: &MeshState,
+        workload: &Workload,
+        resolved: &ResolvedNames,
+        query: &Query,
+        response: &[u8],
+    ) {
         let Some((family, host)) = query.family().zip(query.host()) else {
             return;
         };
@@ -136,7 +143,10 @@ impl Resolver {
             .filter(is_outside)
             .or_else(|| message::aliases_in(response).find(is_outside));
         if let Some(name) = name {
-            resolved.record(&name, &message::addresses_in(response, family));
+            // Locked before the table, as by those who read the table.
+            let store = mesh.read();
+            let is_listed = |name: &str| mesh::egress::is_listed_name(&store, workload, name);
+            resolved.record(&name, &message::addresses_in(response, family), is_listed);
         }
     }
 

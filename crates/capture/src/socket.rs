@@ -143,11 +143,16 @@ pub fn prepare(socket: &Socket, mark: Option<u32>, bind: Option<IpAddr>) -> io::
     if let Some(address) = bind {
         // On Linux the IPv4 option sets a single flag that applies to both families.
         socket.set_ip_transparent_v4(true)?;
-        // Defers the port choice to connect, so that one source port can be reused for many destinations.
-        setsockopt(socket, sockopt::IpBindAddressNoPort, &true)?;
-        socket.bind(&SocketAddr::new(address, 0).into())?;
+        bind_source(socket, address)?;
     }
     Ok(())
+}
+
+/// Sets the source address of a TCP socket that has yet to connect.
+pub fn bind_source(socket: &Socket, address: IpAddr) -> io::Result<()> {
+    // Defers the port choice to connect, so that one source port can be reused for many destinations.
+    setsockopt(socket, sockopt::IpBindAddressNoPort, &true)?;
+    socket.bind(&SocketAddr::new(address, 0).into())
 }
 
 /// TCP tuning for a class of connections; `None` keeps the kernel's default.
@@ -155,9 +160,10 @@ pub fn prepare(socket: &Socket, mark: Option<u32>, bind: Option<IpAddr>) -> io::
 pub struct TcpTuning {
     /// The kernel's name of the congestion control algorithm.
     pub congestion: Option<String>,
-    /// Size of the send and receive buffers in bytes, capped by `net.core.wmem_max` and `rmem_max`. Disables
-    /// autotuning.
-    pub buffer: Option<usize>,
+    /// In bytes, capped by `net.core.wmem_max`. Disables autotuning.
+    pub send_buffer: Option<usize>,
+    /// The same, capped by `net.core.rmem_max`.
+    pub receive_buffer: Option<usize>,
 }
 
 impl TcpTuning {
@@ -170,8 +176,10 @@ impl TcpTuning {
         if let Some(name) = &self.congestion {
             socket.set_tcp_congestion(name.as_bytes())?;
         }
-        if let Some(bytes) = self.buffer {
+        if let Some(bytes) = self.send_buffer {
             socket.set_send_buffer_size(bytes)?;
+        }
+        if let Some(bytes) = self.receive_buffer {
             socket.set_recv_buffer_size(bytes)?;
         }
         Ok(())
@@ -202,11 +210,19 @@ pub fn udp_at(
     Ok(socket.into())
 }
 
-/// A non-blocking UDP socket inside a namespace, connected to `peer` from an ephemeral port.
-pub fn udp_connect(netns: &Netns, peer: SocketAddr, mark: Option<u32>) -> io::Result<UdpSocket> {
+/// A non-blocking UDP socket inside a namespace, connected to `peer` from an ephemeral port. `source` must be local.
+pub fn udp_connect(
+    netns: &Netns,
+    source: Option<IpAddr>,
+    peer: SocketAddr,
+    mark: Option<u32>,
+) -> io::Result<UdpSocket> {
     let socket = netns.enter(|| udp(peer.ip()))??;
     if let Some(mark) = mark {
         socket.set_mark(mark)?;
+    }
+    if let Some(address) = source {
+        socket.bind(&SocketAddr::new(address, 0).into())?;
     }
     socket.connect(&peer.into())?;
     Ok(socket.into())

@@ -149,6 +149,22 @@ fn listed_by_name(store: &Store, client: &Workload, name: &str, port: u16) -> Ve
     entries
 }
 
+/// Whether a ServiceEntry that can count for the client lists this name, with any port.
+pub fn is_listed_name(store: &Store, client: &Workload, name: &str) -> bool {
+    let can_count = |service: &Service| {
+        service.namespace == client.namespace
+            || client.egress.as_ref().is_none_or(|policy| {
+                let mut counted = policy.entry_namespaces.iter();
+                counted.any(|namespace| *service.namespace == **namespace)
+            })
+    };
+    matching_hosts(name).any(|host| {
+        store.services_by_host(&host).any(|service| {
+            service.entry.is_some() && opens_direct_path(service, client) && can_count(service)
+        })
+    })
+}
+
 /// A service with a waypoint must not let its clients go around that waypoint's policies.
 fn opens_direct_path(service: &Service, client: &Workload) -> bool {
     service.is_visible_to(Some(&client.namespace)) && service.waypoints().next().is_none()

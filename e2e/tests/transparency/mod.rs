@@ -17,3 +17,4 @@ mod lifetimes;
 mod names;
 mod script;
 mod sockets;
+mod sources;

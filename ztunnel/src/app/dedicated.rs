@@ -194,7 +194,14 @@ impl TcpConnector for MarkedConnector {
                 Err(_) => {
                     let resolved = self
                         .hosts
-                        .resolve_own(SocketContext { netns, mark }, host)
+                        .resolve_own(
+                            SocketContext {
+                                netns,
+                                mark,
+                                source: None,
+                            },
+                            host,
+                        )
                         .await;
                     resolved.map_err(|error| io::Error::other(format!("{host}: {error}")))?
                 }

@@ -254,7 +254,7 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "APPLICATION_SOCKET_BUFFER",
         "0",
-        "bytes, for sockets within a pod; 0: kernel autotuning, which net.core.[rw]mem_max does not cap",
+        "bytes, for sockets within a pod; 0: 128 KiB to receive, so that little is acknowledged ahead of the peer, and kernel autotuning to send",
     ),
     variable(
         "TUNNEL_SOCKET_BUFFER",

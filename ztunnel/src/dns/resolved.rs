@@ -6,6 +6,7 @@
 //! is handed over with the pod's listeners. It is set-associative, and a set takes memory only once it is written.
 //!
 //! An entry has no TTL, because applications keep addresses for as long as they like. It stays until its slot is needed.
+//! A name that a ServiceEntry lists gives its slot only to another such name.
 
 use std::cmp::Reverse;
 use std::fs::File;
@@ -28,8 +29,8 @@ const SLOTS_PER_SET: usize = 16;
 const SLOT_BYTES: usize = 16 + 2 * 8 + 256;
 const SET_BYTES: usize = SLOTS_PER_SET * SLOT_BYTES;
 
-/// One answer must not replace the whole table.
-const MAX_ADDRESSES_PER_ANSWER: usize = 64;
+/// The table holds no more.
+const MAX_ADDRESSES_PER_ANSWER: usize = SETS as usize * SLOTS_PER_SET;
 /// For this long after its address was in use, a name outlasts those that are only resolved. Open connections renew it.
 const IN_USE: Duration = Duration::from_secs(60);
 
@@ -47,11 +48,17 @@ impl ResolvedNames {
         created(&mut self.0.lock())?.try_clone()
     }
 
-    pub(crate) fn record(&self, name: &str, addresses: &[IpAddr]) {
+    /// `is_listed` is asked when a slot is needed, so an entry also protects the names that were resolved before it existed.
+    pub(crate) fn record(
+        &self,
+        name: &str,
+        addresses: &[IpAddr],
+        is_listed: impl Fn(&str) -> bool,
+    ) {
         let mut file = self.0.lock();
         let mut addresses = addresses.iter().take(MAX_ADDRESSES_PER_ANSWER);
-        let written =
-            addresses.try_for_each(|address| insert(created(&mut file)?, *address, name, now()));
+        let written = addresses
+            .try_for_each(|address| insert(created(&mut file)?, *address, name, &is_listed));
         if let Err(error) = written {
             warn!(name, %error, "cannot store a resolved name, so no ServiceEntry allows its addresses");
         }
@@ -106,25 +113,37 @@ fn now() -> Duration {
     UNIX_EPOCH.elapsed().unwrap_or_default()
 }
 
-/// Replaces the same pair, or else the slot that has been idle longest.
-fn insert(file: &File, address: IpAddr, name: &str, time: Duration) -> io::Result<()> {
+/// Replaces the same pair, or else the unlisted name that has been idle longest. In a set of listed names, only a listed name gets a slot.
+fn insert(
+    file: &File,
+    address: IpAddr,
+    name: &str,
+    is_listed: impl Fn(&str) -> bool,
+) -> io::Result<()> {
     let set = Set::read(file, address)?;
     let mut new = Slot {
         address: key(address),
-        resolved_at: time,
+        resolved_at: now(),
         used_until: Duration::ZERO,
         name: name.as_bytes(),
     };
-    let is_same = |slot: &Slot<'_>| slot.address == new.address && slot.name == new.name;
-    let (index, old) = set
-        .slots()
-        .min_by_key(|(_, slot)| (!is_same(slot), slot.resolved_at.max(slot.used_until)))
-        .expect("broken invariant: a set has slots");
-
-    if is_same(&old) {
+    let mut slots = Vec::from_iter(set.slots());
+    let same = slots
+        .iter()
+        .find(|(_, slot)| slot.address == new.address && slot.name == new.name);
+    if let Some((index, old)) = same {
         new.used_until = old.used_until;
+        return set.write(*index, &new);
     }
-    set.write(index, &new)
+
+    slots.sort_by_key(|(_, slot)| slot.resolved_at.max(slot.used_until));
+    let is_unlisted =
+        |slot: &Slot<'_>| slot.name.is_empty() || !is_listed(&String::from_utf8_lossy(slot.name));
+    let replaced = slots.iter().find(|(_, slot)| is_unlisted(slot));
+    match replaced.or_else(|| slots.first().filter(|_| is_listed(name))) {
+        Some((index, _)) => set.write(*index, &new),
+        None => Ok(()),
+    }
 }
 
 fn key(address: IpAddr) -> Ipv6Addr {
@@ -227,13 +246,53 @@ mod tests {
         Ipv4Addr::from(0x0a00_0000 + number).into()
     }
 
+    fn is_listed(name: &str) -> bool {
+        name.ends_with(".listed")
+    }
+
+    #[test]
+    fn a_listed_name_outlasts_any_number_of_others_at_its_address() {
+        let names = ResolvedNames::default();
+        names.record("api.listed", &[address(1)], is_listed);
+        for number in 0..100 {
+            names.record(&format!("{number}.example"), &[address(1)], is_listed);
+            assert_eq!(names.of_used(address(1))[0], format!("{number}.example"));
+        }
+        assert_eq!(names.addresses_of("api.listed"), [address(1)]);
+    }
+
+    #[test]
+    fn only_a_listed_name_replaces_a_listed_name() {
+        let names = ResolvedNames::default();
+        for number in 0..=SLOTS_PER_SET {
+            names.record(&format!("{number}.listed"), &[address(1)], is_listed);
+        }
+        names.record("other.example", &[address(1)], is_listed);
+
+        let expected = (1..=SLOTS_PER_SET)
+            .rev()
+            .map(|number| format!("{number}.listed"));
+        assert_eq!(names.of(address(1)), Vec::from_iter(expected));
+    }
+
+    #[test]
+    fn every_address_of_a_long_answer_counts() {
+        let names = ResolvedNames::default();
+        names.record(
+            "api.listed",
+            &Vec::from_iter((0..300).map(address)),
+            is_listed,
+        );
+        assert_eq!(names.addresses_of("api.listed").len(), 300);
+    }
+
     #[test]
     fn an_address_has_only_the_names_that_were_resolved_to_it() {
         let names = ResolvedNames::default();
         let longest = "x".repeat(253);
-        names.record("a.example", &[address(1), address(2)]);
-        names.record(&longest, &[address(2)]);
-        names.record("a.example", &[address(1)]);
+        names.record("a.example", &[address(1), address(2)], is_listed);
+        names.record(&longest, &[address(2)], is_listed);
+        names.record("a.example", &[address(1)], is_listed);
 
         let mut shared = names.of(address(2));
         shared.sort();
@@ -247,7 +306,7 @@ mod tests {
     fn a_connection_has_the_name_that_was_resolved_last() {
         let names = ResolvedNames::default();
         for name in ["a.example", "b.example", "a.example"] {
-            names.record(name, &[address(1)]);
+            names.record(name, &[address(1)], is_listed);
             assert_eq!(names.of_used(address(1))[0], name);
         }
     }
@@ -255,10 +314,10 @@ mod tests {
     #[test]
     fn a_name_in_use_outlasts_any_number_of_others() {
         let names = ResolvedNames::default();
-        names.record("used.example", &[address(0)]);
+        names.record("used.example", &[address(0)], is_listed);
         names.of_used(address(0));
         for number in 1..10_000 {
-            names.record("other.example", &[address(number)]);
+            names.record("other.example", &[address(number)], is_listed);
         }
 
         assert_eq!(names.of(address(0)), ["used.example"]);
@@ -272,8 +331,8 @@ mod tests {
         let new = ResolvedNames::default();
         new.inherit(old.export().unwrap().into());
 
-        old.record("old.example", &[address(1)]);
-        new.record("new.example", &[address(2)]);
+        old.record("old.example", &[address(1)], is_listed);
+        new.record("new.example", &[address(2)], is_listed);
         assert_eq!(new.of(address(1)), ["old.example"]);
         assert_eq!(old.of(address(2)), ["new.example"]);
     }

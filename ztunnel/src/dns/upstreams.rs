@@ -40,6 +40,15 @@ pub(crate) struct SocketContext<'a> {
     pub netns: &'a Netns,
     /// Keeps capture rules from sending our own queries back to us.
     pub mark: Option<u32>,
+    /// The source address of datagrams. Without it, the kernel chooses.
+    pub source: Option<std::net::IpAddr>,
+}
+
+impl SocketContext<'_> {
+    /// A non-blocking UDP socket that is connected to `peer`.
+    pub(crate) fn udp_connect(self, peer: SocketAddr) -> io::Result<std::net::UdpSocket> {
+        capture::socket::udp_connect(self.netns, self.source, peer, self.mark)
+    }
 }
 
 pub(crate) struct Upstreams {
@@ -297,7 +306,7 @@ async fn over_udp(
     message: &[u8],
     is_reply: impl Fn(&[u8]) -> bool,
 ) -> io::Result<Vec<u8>> {
-    let socket = capture::socket::udp_connect(context.netns, server, context.mark)?;
+    let socket = context.udp_connect(server)?;
     let socket = UdpSocket::from_std(socket)?;
     socket.send(message).await?;
     // An ICMP port unreachable error does not make the socket readable.

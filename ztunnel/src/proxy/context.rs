@@ -183,7 +183,8 @@ impl PodContext {
             started,
             certificates: Arc::new(RetryingCertificates {
                 certificates: shared.certificates.clone(),
-                deadline: started + shared.settings.config_wait.new_pod,
+                started,
+                grace: shared.settings.config_wait.new_pod,
             }),
             connections: ConnectionTracker::new(workers),
             limiters: PodLimiters::new(shared.settings.limits),
@@ -249,6 +250,7 @@ impl PodContext {
         SocketContext {
             netns: &self.netns,
             mark: Some(self.shared.settings.inpod.mark),
+            source: None,
         }
     }
 

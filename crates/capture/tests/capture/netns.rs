@@ -165,7 +165,8 @@ fn batched_sockets_are_in_the_namespace_and_accepted_sockets_inherit_the_tuning(
     listener.set_nonblocking(false).unwrap();
     let tuning = socket::TcpTuning {
         congestion: Some("reno".into()),
-        buffer: Some(50_000),
+        send_buffer: Some(50_000),
+        receive_buffer: Some(60_000),
     };
     tuning.apply(&listener).unwrap();
     let (first, more) = socket::tcp_sockets(&other, Domain::IPV4, 4).unwrap();
@@ -177,5 +178,6 @@ fn batched_sockets_are_in_the_namespace_and_accepted_sockets_inherit_the_tuning(
         assert!(accepted.tcp_congestion().unwrap().starts_with(b"reno"));
         // The kernel doubles it, for its own bookkeeping.
         assert_eq!(accepted.send_buffer_size().unwrap(), 100_000);
+        assert_eq!(accepted.recv_buffer_size().unwrap(), 120_000);
     }
 }

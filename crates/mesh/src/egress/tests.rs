@@ -249,3 +249,23 @@ fn only_a_pod_puts_an_address_in_the_cluster() {
         assert!(is_denied(&store, plain(HOST, HOST)), "{uid}");
     }
 }
+
+#[test]
+fn a_name_is_listed_only_by_an_entry_that_can_allow_it() {
+    let store = store_of([
+        entry("shop", "*.own.example"),
+        entry("operator", "shared.example"),
+        entry("bank", "*.example"),
+        behind_waypoint(entry("shop", "routed.example")),
+    ]);
+    let mut client = workload("c//Pod/shop/client", "10.0.0.1");
+    client.egress = Some(policy(Allow, Deny).into());
+    for (name, expected) in [
+        ("a.own.example", true),
+        ("shared.example", true),
+        ("other.example", false),
+        ("routed.example", false),
+    ] {
+        assert_eq!(is_listed_name(&store, &client, name), expected, "{name}");
+    }
+}

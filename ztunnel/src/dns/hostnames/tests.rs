@@ -97,6 +97,7 @@ impl Fixture {
 
     async fn resolve(&self, host: &str, original: &str) -> Result<IpAddr, HostError> {
         let options = SocketContext {
+            source: None,
             netns: &self.netns,
             mark: None,
         };

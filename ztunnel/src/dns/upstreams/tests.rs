@@ -94,6 +94,7 @@ fn query() -> Query {
 async fn forward(upstreams: &Upstreams, transport: Transport) -> Result<Vec<u8>, UpstreamError> {
     let netns = Netns::current().expect("needs root");
     let context = SocketContext {
+        source: None,
         netns: &netns,
         mark: None,
     };

@@ -72,6 +72,12 @@ impl PodContext {
         self.try_bind(|pod, store| pod.workload(store))
     }
 
+    /// Whether one of the pod's interfaces has this address.
+    pub(crate) fn has_address(&self, address: IpAddr) -> bool {
+        let has = |age| self.addresses.not_older_than(age).contains(&address);
+        has(ADDRESS_TTL) || has(MIN_REFRESH_INTERVAL)
+    }
+
     /// Like [`Self::workload`], for a stream of a tunnel that terminates at `address`.
     pub(crate) fn try_workload_for_address(
         &self,

@@ -54,6 +54,8 @@ pub(crate) enum ConnectTarget {
     Application { source: Option<IpAddr> },
     /// The server of a tunnel that this worker drives.
     Tunnel(WorkerId),
+    /// A plaintext server, from the address `source` of the pod.
+    Bound { source: IpAddr },
     /// Any other peer.
     Other,
 }
@@ -99,7 +101,7 @@ impl PodContext {
         let mark = Some(self.shared.settings.inpod.mark);
         let source = match target {
             ConnectTarget::Application { source } => source,
-            ConnectTarget::Tunnel(_) | ConnectTarget::Other => None,
+            ConnectTarget::Tunnel(_) | ConnectTarget::Bound { .. } | ConnectTarget::Other => None,
         };
         let socket = socket_pool::take(&self.netns, family)?;
         capture::socket::prepare(&socket, mark, source)?;
@@ -107,6 +109,7 @@ impl PodContext {
         match target {
             ConnectTarget::Application { .. } => tcp.application.apply(&socket)?,
             ConnectTarget::Tunnel(_) => tcp.tunnel.apply(&socket)?,
+            ConnectTarget::Bound { source } => capture::socket::bind_source(&socket, source)?,
             ConnectTarget::Other => {}
         }
         // Also towards the application: its replies are routed by a conntrack entry, which only the probes keep.

@@ -98,9 +98,8 @@ async fn connect(pod: &PodContext, client: SocketAddr) -> Option<Arc<Upstream>> 
         fetch(pod, &source, dialled).await?;
         let to = pod.resolve_udp(&source, dialled).await?;
 
-        let sockets = pod.dns_sockets();
-        let socket = capture::socket::udp_connect(sockets.netns, to, sockets.mark);
-        socket
+        pod.dns_sockets()
+            .udp_connect(to)
             .and_then(UdpSocket::from_std)
             .map_err(|error| Failure::Connect { to, error })
     };

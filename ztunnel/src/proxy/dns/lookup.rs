@@ -17,7 +17,7 @@ use crate::dns::cache::Cache;
 use crate::dns::message::{self, Query, QueryError, Rcode};
 use crate::dns::names::{Decision, NameScope};
 use crate::dns::upstreams::{
-    UpstreamError, query_over, query_server, relay_datagram, single_exchange,
+    SocketContext, UpstreamError, query_over, query_server, relay_datagram, single_exchange,
 };
 use crate::failure::Failure;
 use crate::proxy::context::PodContext;
@@ -92,6 +92,15 @@ pub(super) fn addressed_server(pod: &PodContext, origin: QueryOrigin) -> Option<
     original.filter(|server| server.port() != port)
 }
 
+/// Sockets with the source address of the pod's own, for the server that it addressed.
+fn sockets_like(pod: &PodContext, origin: QueryOrigin) -> SocketContext<'_> {
+    let source = origin.peer.ip().to_canonical();
+    SocketContext {
+        source: pod.has_address(source).then_some(source),
+        ..pod.dns_sockets()
+    }
+}
+
 /// Sends a datagram unchanged to a server whose UDP the mesh captures.
 async fn relay_in_tunnel(
     pod: &Arc<PodContext>,
@@ -119,7 +128,7 @@ impl DnsProxy {
             let relayed = if exchange::needs_tunnel(pod, server).await {
                 Box::pin(relay_in_tunnel(pod, server, message)).await
             } else {
-                relay_datagram(pod.dns_sockets(), server, message).await
+                relay_datagram(sockets_like(pod, origin), server, message).await
             };
             return match relayed {
                 Ok(response) => Some(response),
@@ -163,7 +172,8 @@ impl DnsProxy {
         let cache = server.is_none().then_some(cache);
         let cached = cache.and_then(|cache| cache.lock().get(&query, transport, Instant::now()));
         if let Some(response) = cached {
-            self.resolver.record_name(&pod.names, &query, &response);
+            self.resolver
+                .record_name(mesh, &workload, &pod.names, &query, &response);
             let source = ResponseSource::Cache;
             return Some(self.finish_forwarded(pod, &query, response, scope, source));
         }
@@ -179,7 +189,8 @@ impl DnsProxy {
                 .insert(&query, transport, &response, Instant::now());
         }
         if server.is_none_or(|server| self.is_trusted(pod, server)) {
-            self.resolver.record_name(&pod.names, &query, &response);
+            self.resolver
+                .record_name(mesh, &workload, &pod.names, &query, &response);
         }
         Some(self.finish_forwarded(pod, &query, response, scope, ResponseSource::Upstream))
     }
@@ -247,7 +258,7 @@ impl DnsProxy {
                 if transport == Transport::Udp
                     || server.ip().to_canonical() == origin.peer.ip().to_canonical() =>
             {
-                query_server(sockets, server, query, transport).await
+                query_server(sockets_like(pod, origin), server, query, transport).await
             }
             (Some(server), _) => {
                 query_over(outbound::connect(pod, origin.peer, server), server, query).await

@@ -172,7 +172,7 @@ impl<'a> ConnectAttempts<'a> {
         let inner_guard = hop.inner_endpoint.as_ref().map(begin);
         let mut next = None;
         let outcome = {
-            let mut connecting = pin!(hop.connect(self.ctx));
+            let mut connecting = pin!(hop.connect(self.ctx, self.client));
             let remaining = self.deadline.saturating_duration_since(Instant::now());
             let limit = match hop.domain {
                 Some(_) => REMOTE_TIMEOUT,
@@ -239,7 +239,7 @@ impl<'a> ConnectAttempts<'a> {
 
     /// Finds an alternative endpoint while the attempt on this one is still pending.
     async fn next_while_slow(&mut self, hop: &Hop) -> Option<Hop> {
-        if hop.is_tunnel() && !self.has_certificate().await {
+        if hop.is_tunnel() && !self.has_certificate() {
             // The delay comes from our own certificate, not from the endpoint.
             return None;
         }
@@ -251,10 +251,9 @@ impl<'a> ConnectAttempts<'a> {
         next
     }
 
-    async fn has_certificate(&self) -> bool {
+    fn has_certificate(&self) -> bool {
         let certificates = &self.ctx.pod.shared.certificates;
-        let certificate = certificates.certificate(&self.ctx.source.identity);
-        timeout(Duration::ZERO, certificate).await.is_ok()
+        certificates.cached(&self.ctx.source.identity).is_some()
     }
 
     /// The hop for a retry. Only an untried endpoint qualifies, within the attempt limit and the deadline.

@@ -299,12 +299,39 @@ impl Hop {
         }
     }
 
-    pub(super) async fn connect(&self, ctx: &OutboundContext<'_>) -> Result<Established, Failure> {
+    /// A plaintext connection keeps the client's source address, which may select its route.
+    fn plain_target(&self, ctx: &OutboundContext<'_>, client: &ClientSocket) -> ConnectTarget {
+        let source = ctx.peer.ip();
+        // The kernel's choice for a Service's address says nothing about the way to its endpoint.
+        let was_bound = || {
+            !ctx.source.addresses.contains(&source) && {
+                let unbound = ctx.pod.dns_sockets().udp_connect(ctx.original);
+                let chosen = unbound.and_then(|socket| socket.local_addr());
+                !chosen.is_ok_and(|chosen| chosen.ip() == source)
+            }
+        };
+        let is_kept = !matches!(client, ClientSocket::Socks5(_))
+            && source.is_ipv4() == self.to.is_ipv4()
+            && !source.is_loopback()
+            && ctx.pod.has_address(source)
+            && (self.to.ip() == ctx.original.ip() || was_bound());
+        if is_kept {
+            ConnectTarget::Bound { source }
+        } else {
+            ConnectTarget::Other
+        }
+    }
+
+    pub(super) async fn connect(
+        &self,
+        ctx: &OutboundContext<'_>,
+        client: &ClientSocket,
+    ) -> Result<Established, Failure> {
         let pod = ctx.pod;
         let (authority, expected, inner) = match &self.transport {
             Transport::Plain => {
                 let connected = pod
-                    .connect_with_timeout(self.to, ConnectTarget::Other)
+                    .connect_with_timeout(self.to, self.plain_target(ctx, client))
                     .await;
                 return connected.map(|socket| Upstream::Plain(socket).into());
             }

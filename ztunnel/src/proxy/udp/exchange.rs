@@ -67,8 +67,7 @@ pub(in crate::proxy) async fn exchange(
         .get()
         .ok_or_else(|| io::Error::other("this ztunnel does not tunnel UDP"))?;
     // The socket sends nothing. It keeps the pod's other flows from having the same source port.
-    let sockets = pod.dns_sockets();
-    let reserved = capture::socket::udp_connect(sockets.netns, server, sockets.mark)?;
+    let reserved = pod.dns_sockets().udp_connect(server)?;
     let ends = Ends {
         local: reserved.local_addr()?,
         remote: server,

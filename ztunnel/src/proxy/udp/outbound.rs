@@ -279,12 +279,7 @@ impl<'a> OutboundFlow<'a> {
     /// Sends plaintext from a socket of its own, because the client expects the replies from the Service's address.
     async fn relay(&self, endpoint: SocketAddr) -> io::Result<()> {
         let entry = self.entry;
-        let sockets = self.pod.dns_sockets();
-        let socket = UdpSocket::from_std(capture::socket::udp_connect(
-            sockets.netns,
-            endpoint,
-            sockets.mark,
-        )?)?;
+        let socket = UdpSocket::from_std(self.pod.dns_sockets().udp_connect(endpoint)?)?;
 
         let relay =
             proxy_core::udp::relay(&socket, &entry.queue, |payload| entry.deliver(&[payload]));
