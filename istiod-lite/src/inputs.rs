@@ -13,6 +13,8 @@ pub(crate) mod exchange;
 mod format;
 #[cfg(test)]
 mod format_v3;
+#[cfg(test)]
+mod format_v4;
 pub(crate) mod sealed;
 pub(crate) mod storage;
 

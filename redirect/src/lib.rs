@@ -33,3 +33,5 @@ pub mod zds;
 mod format_v1;
 #[cfg(test)]
 mod format_v2;
+#[cfg(test)]
+mod format_v4;

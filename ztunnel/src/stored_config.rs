@@ -12,6 +12,8 @@
 mod file;
 #[cfg(test)]
 mod format_v3;
+#[cfg(test)]
+mod format_v4;
 
 use std::fs::{self, DirBuilder, File};
 use std::io::{self, Write as _};

@@ -8,6 +8,8 @@
 //! ```
 
 mod allowed;
+#[cfg(test)]
+mod format_v4;
 mod manifests;
 mod namespace;
 mod observe;

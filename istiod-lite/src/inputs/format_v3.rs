@@ -42,7 +42,7 @@ async fn the_stored_keys_are_read() {
     }
 }
 
-fn restore(stored: &StoredInput) -> Index {
+pub(super) fn restore(stored: &StoredInput) -> Index {
     let index = Index::new(Mesh {
         cluster_id: "Kubernetes".into(),
         cluster_domain: "cluster.local".into(),

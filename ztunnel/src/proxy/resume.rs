@@ -375,3 +375,5 @@ pub fn fuzz_batch(bytes: &[u8], sockets: usize) -> Option<usize> {
 mod format_v2;
 #[cfg(test)]
 mod format_v3;
+#[cfg(test)]
+mod format_v4;

@@ -9,7 +9,7 @@ use proto::workload::address::Type;
 
 use super::file::Contents;
 
-fn decoded<M: Message + Default>(contents: &Contents, type_url: &str) -> Vec<M> {
+pub(super) fn decoded<M: Message + Default>(contents: &Contents, type_url: &str) -> Vec<M> {
     let responses = contents
         .responses
         .iter()

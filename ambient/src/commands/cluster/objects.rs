@@ -230,3 +230,6 @@ fn set(object: &mut Value, key: &str, value: Option<&str>) {
         object[key] = value.into();
     }
 }
+
+#[cfg(test)]
+mod format_v4;

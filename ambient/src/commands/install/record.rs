@@ -110,3 +110,5 @@ pub(super) fn missing(cluster: &Cluster) -> Error {
 
 #[cfg(test)]
 mod format_v3;
+#[cfg(test)]
+mod format_v4;

@@ -16,6 +16,8 @@ mod file;
 mod format_v2;
 #[cfg(test)]
 mod format_v3;
+#[cfg(test)]
+mod format_v4;
 mod snapshot;
 mod status;
 

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The Secret with which replicas seal the proxies' copies of the inputs, where they have no CA key in common.
 
-use anyhow::{Context as _, bail};
+use anyhow::Context as _;
 use ca::SharedSecret;
 use cluster::Client;
 use cluster::k8s_openapi::ByteString;
@@ -9,7 +9,7 @@ use cluster::k8s_openapi::api::core::v1::Secret;
 use http::{Request, header};
 use model::installation::Installation;
 use model::wellknown::SEALING_KEY_SECRET as NAME;
-use serde_json::json;
+use serde_json::{Value, json};
 
 use crate::api_reads::{RETRY_INTERVAL, try_read};
 
@@ -28,17 +28,9 @@ pub(super) async fn get_or_create(
             .await
             .context(object.clone())?
         {
-            let data = serde_json::from_value::<Secret>(secret)
-                .ok()
-                .and_then(|secret| secret.data);
-            match data.unwrap_or_default().get(KEY) {
-                Some(ByteString(key)) if key.len() >= KEY_BYTES => {
-                    return Ok(SharedSecret::new(key));
-                }
-                _ => bail!(
-                    "{object}: data.{KEY} must have {KEY_BYTES} random bytes. Delete the Secret to get a new one"
-                ),
-            }
+            return key_of(secret).with_context(|| {
+                format!("{object}: data.{KEY} must have {KEY_BYTES} random bytes. Delete the Secret to get a new one")
+            });
         }
 
         let mut key = vec![0; KEY_BYTES];
@@ -55,3 +47,12 @@ pub(super) async fn get_or_create(
         }
     }
 }
+
+fn key_of(secret: Value) -> Option<SharedSecret> {
+    let data = serde_json::from_value::<Secret>(secret).ok()?.data?;
+    let ByteString(key) = data.get(KEY)?;
+    (key.len() >= KEY_BYTES).then(|| SharedSecret::new(key))
+}
+
+#[cfg(test)]
+mod format_v4;
