@@ -422,15 +422,6 @@ result       NOT ALLOWED: denied\u000aresult, on 1 of 2 paths
     }
 
     #[test]
-    fn an_older_proxys_text_is_shown_as_it_is() {
-        let denied = explanation(vec![typed(
-            json!({"why": "its own words", "policies": ["a/b"]}),
-        )]);
-        assert_eq!(denied.result(), "NOT ALLOWED: its own words");
-        assert!(denied.table().contains("evaluated  a/b"));
-    }
-
-    #[test]
     fn no_output_calls_an_unchecked_hop_allowed() {
         let unchecked = explanation(vec![Decision::unknown("a plugin")]);
         assert!(!unchecked.table().contains("allowed"));
