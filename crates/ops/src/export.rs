@@ -16,15 +16,15 @@ use metrics::Counter;
 use parking_lot::Mutex;
 use tokio::sync::mpsc;
 use tokio::task::JoinSet;
-use tokio::time::{sleep, timeout};
+use tokio::time::{Instant, sleep, timeout, timeout_at};
 use tracing::warn;
 
 use crate::metrics::Metrics;
 
 /// Capacity of the shared queue, before items are dispatched by destination.
 const QUEUE_CAPACITY: usize = 4096;
-/// Capacity of each destination's queue.
-const DESTINATION_CAPACITY: usize = 1024;
+/// Capacity of each destination's queue, which fills while a batch is being sent.
+const DESTINATION_CAPACITY: usize = 4096;
 const MAX_DESTINATIONS: usize = 16;
 const MAX_BATCH_SIZE: usize = 512;
 /// How long items are collected before a partial batch is sent.
@@ -198,14 +198,12 @@ async fn run_destination<T: Clone + Send + Sync, D: ExportClient<T>>(
             Ok(0) => return,
             Ok(_) => {}
         }
-        if batch.len() < MAX_BATCH_SIZE {
-            sleep(BATCH_DELAY).await;
-            while batch.len() < MAX_BATCH_SIZE
-                && let Ok(item) = items.try_recv()
-            {
-                batch.push(item);
-            }
-        }
+        // A full batch leaves at once.
+        let deadline = Instant::now() + BATCH_DELAY;
+        while let room @ 1.. = MAX_BATCH_SIZE - batch.len()
+            && let Ok(1..) = timeout_at(deadline, items.recv_many(&mut batch, room)).await
+        {}
+
         let count = batch.len();
         let (dropped, error) =
             send_with_retries(&mut client, &std::mem::take(&mut batch), &retries).await;
@@ -348,6 +346,27 @@ mod tests {
         fixture.exporter.enqueue("a", 4);
         sleep(BATCH_DELAY * 2).await;
         assert_eq!(fixture.received.lock().last(), Some(&("a", vec![4])));
+    }
+
+    #[tokio::test(start_paused = true)]
+    async fn a_fast_destination_gets_100_000_items_a_second() {
+        let fixture = fixture();
+        fixture.run();
+        for number in 0..100_000 {
+            fixture.exporter.enqueue("a", number);
+            if number % 100 == 0 {
+                sleep(Duration::from_millis(1)).await;
+            }
+        }
+        sleep(BATCH_DELAY * 2).await;
+        let received = fixture.received.lock();
+        assert!(
+            received
+                .iter()
+                .flat_map(|(_, batch)| batch)
+                .copied()
+                .eq(0..100_000)
+        );
     }
 
     #[tokio::test(start_paused = true)]
