@@ -1,10 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
-//! An attribute in an expression on the wire. The released proxies know some attributes by number, and no others.
+//! An attribute in an expression on the wire: the common ones by number, and all others by their path.
 
 use proto::waypoint::{Known, Operand};
 
-/// A number that is listed twice stands for its first name. The second gets it as an approximation.
-const OPERANDS: [(&str, Known); 24] = [
+const OPERANDS: [(&str, Known); 22] = [
     ("request.path", Known::RequestPath),
     ("request.url_path", Known::RequestUrlPath),
     ("request.query", Known::RequestQuery),
@@ -15,11 +14,9 @@ const OPERANDS: [(&str, Known); 24] = [
     ("request.id", Known::RequestId),
     ("request.useragent", Known::RequestUserAgent),
     ("request.size", Known::RequestSize),
-    ("request.total_size", Known::RequestSize),
     ("response.code", Known::ResponseCode),
     ("response.grpc_status", Known::ResponseGrpcStatus),
     ("response.size", Known::ResponseSize),
-    ("response.total_size", Known::ResponseSize),
     ("response.code_details", Known::ResponseCodeDetails),
     ("connection.mtls", Known::ConnectionMtls),
     ("connection.uri_san_peer_certificate", Known::SourceIdentity),
@@ -36,7 +33,7 @@ pub(crate) fn encode(name: &str, keys: &[&str]) -> Operand {
         .iter()
         .find(|(other, _)| *other == name)
         .map(|(_, known)| *known);
-    let mut operand = Operand {
+    let numbered = Operand {
         known: known.unwrap_or_default().into(),
         key: known
             .and(keys.first().copied())
@@ -46,10 +43,13 @@ pub(crate) fn encode(name: &str, keys: &[&str]) -> Operand {
     };
 
     let path = Vec::from_iter(name.split('.').chain(keys.iter().copied()));
-    if operand_path(&operand) != path {
-        operand.path = path.into_iter().map(str::to_owned).collect();
+    if operand_path(&numbered) == path {
+        return numbered;
     }
-    operand
+    Operand {
+        path: path.into_iter().map(str::to_owned).collect(),
+        ..Operand::default()
+    }
 }
 
 /// The path that an operand names. It is empty for an unknown number.
