@@ -10,6 +10,7 @@ pub(crate) mod istioctl;
 pub(crate) mod missing_keys;
 pub(crate) mod module_service;
 mod node;
+pub(crate) mod outdated_jwks;
 pub(crate) mod pilot_metrics;
 pub(crate) mod plugin_states;
 mod refusal;

@@ -64,6 +64,9 @@ pub fn registered_entry_name(group: &str, address: std::net::IpAddr) -> String {
 /// Prefix of the type URLs that only Culvert's control plane serves.
 pub const CULVERT_TYPE_URL_PREFIX: &str = "type.googleapis.com/culvert.";
 
+/// How often a proxy reports a JWKS that lacks a token's key, and how often the control plane then fetches it, at most.
+pub const JWKS_REFETCH_INTERVAL: std::time::Duration = std::time::Duration::from_secs(10);
+
 /// Prefix of the names of the [`security::Authorization`]s that are derived from Linkerd's policy. No object can have
 /// such a name.
 pub const LINKERD_POLICY_PREFIX: &str = "linkerd:";
@@ -71,11 +74,13 @@ pub const LINKERD_POLICY_PREFIX: &str = "linkerd:";
 pub const STATIC_STRICT: &str = "istio_converted_static_strict";
 /// Istio's name for the policy of a PeerAuthentication is this, followed by that object's name.
 pub const PEER_AUTHENTICATION_PREFIX: &str = "converted_peer_authentication_";
+/// The name of the policy that closes the pods which a RequestAuthentication with a required token selects is this, followed by
+/// that object's name.
+pub const REQUIRED_TOKEN_PREFIX: &str = "culvert_required_token_";
 /// Starts the name of a policy that admits only a pod's waypoints.
 pub const REQUIRE_WAYPOINT_PREFIX: &str = "culvert_require_waypoint";
 
-/// The name of the [`waypoint::Policy`] that denies everything at a waypoint that does not know
-/// [`inbound::InboundPolicy`]. Other waypoints ignore it.
+/// The name of a [`waypoint::Policy`] that waypoints ignore. Only the last release's control plane sends it.
 pub const OUTDATED_WAYPOINT_POLICY: &str = "linkerd:upgrade-this-waypoint";
 
 macro_rules! package {

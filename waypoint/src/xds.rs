@@ -18,8 +18,10 @@ use l7_rules::route::{RegexPool, Service};
 use l7_rules::settings::Settings;
 use mesh::NamespacedHostname;
 use prost::Message as _;
+use proto::ads::ResourceState;
 use proto::{WAYPOINT_SERVICE_TYPE_URL, WAYPOINT_TYPE_URL};
 use proxy_core::xds_handlers::{AddressHandler, AuthorizationHandler, log_rejections};
+use tokio::sync::watch;
 use tracing::warn;
 use xds::{Handler, Rejection, Resource};
 
@@ -98,6 +100,10 @@ pub struct SettingsHandler {
 impl Handler for SettingsHandler {
     fn type_url(&self) -> &'static str {
         WAYPOINT_TYPE_URL
+    }
+
+    fn states(&self) -> Option<watch::Receiver<Vec<ResourceState>>> {
+        Some(self.state.outdated_keys.subscribe())
     }
 
     fn fails_closed(&self) -> bool {

@@ -36,6 +36,7 @@ fn denials(report: &Report) -> impl Iterator<Item = &Failure> {
                 | Code::TokenNotAccepted
                 | Code::TokenNotVerified
                 | Code::TokenMalformed
+                | Code::TokenMissing
         );
         is_for_token || is_denial(&entry.flag, None)
     })

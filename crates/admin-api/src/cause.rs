@@ -54,6 +54,8 @@ pub enum Code {
     /// The issuer's keys are missing, or do not verify the token.
     TokenNotVerified,
     TokenMalformed,
+    /// A rule requires a token, and the request has none.
+    TokenMissing,
 
     NoRoute,
     /// The matching rule is invalid, or its backend cannot be resolved.

@@ -59,6 +59,8 @@ enum Reason {
 pub enum Value {
     /// The first of these attributes that is not empty. Each is a path that [`crate::resolve`] accepts.
     Attributes(Vec<Vec<String>>),
+    /// The same, up to the first `?`.
+    WithoutQuery(Vec<Vec<String>>),
     Expression(wire::Expression),
     StartTime(Vec<TimePart>),
     Address(Socket, AddressPart),
@@ -109,7 +111,8 @@ pub enum Outcome {
 
 /// The variables without an argument that stand for an attribute, with its path.
 #[rustfmt::skip]
-const ATTRIBUTES: [(&str, &str); 22] = [
+const ATTRIBUTES: [(&str, &str); 23] = [
+    ("PATH", "request.path"),
     ("PROTOCOL", "request.protocol"),
     ("STREAM_ID", "request.id"),
     ("HOSTNAME", "xds.node.metadata.NAME"),
@@ -262,9 +265,27 @@ fn lookup(name: &str, argument: Option<&str>, check_regex: RegexCheck) -> Result
     let attribute = |path: &[&str]| Ok(Value::Attributes(vec![attribute_path(path)?]));
 
     match name {
-        "REQ" | "REQUEST_HEADER" => headers(["request", "headers"], argument),
-        "RESP" | "RESPONSE_HEADER" => headers(["response", "headers"], argument),
-        "TRAILER" | "RESPONSE_TRAILER" => headers(["response", "trailers"], argument),
+        "REQ" | "REQUEST_HEADER" => {
+            headers(["request", "headers"], argument).map(Value::Attributes)
+        }
+        "REQ_WITHOUT_QUERY" => headers(["request", "headers"], argument).map(Value::WithoutQuery),
+        "RESP" | "RESPONSE_HEADER" => {
+            headers(["response", "headers"], argument).map(Value::Attributes)
+        }
+        "TRAILER" | "RESPONSE_TRAILER" => {
+            headers(["response", "trailers"], argument).map(Value::Attributes)
+        }
+        "PATH" => {
+            let (query, source) = argument.split_once(':').unwrap_or((argument, ""));
+            let path = headers(["request", "headers"], ":path")?;
+            match (query, source) {
+                ("" | "WQ", "" | "ORIG" | "PATH" | "ORIG_OR_PATH") => Ok(Value::Attributes(path)),
+                ("NQ", "" | "ORIG" | "PATH" | "ORIG_OR_PATH") => Ok(Value::WithoutQuery(path)),
+                _ => Err(Reason::Argument(
+                    "its options are WQ or NQ, and then ORIG, PATH or ORIG_OR_PATH".to_owned(),
+                )),
+            }
+        }
         "START_TIME" => time::parse(argument)
             .map(Value::StartTime)
             .map_err(Reason::Argument),
@@ -326,7 +347,7 @@ fn address(name: &str) -> Option<Value> {
 }
 
 /// `names` is `NAME` or `NAME?ALTERNATIVE`.
-fn headers([message, map]: [&str; 2], names: &str) -> Result<Value, Reason> {
+fn headers([message, map]: [&str; 2], names: &str) -> Result<Vec<Vec<String>>, Reason> {
     let is_token = |byte: u8| byte.is_ascii_alphanumeric() || b"!#$%&'*+-.^_`|~".contains(&byte);
     let path = |name: &str| {
         let bare = name.strip_prefix(':').unwrap_or(name);
@@ -336,8 +357,7 @@ fn headers([message, map]: [&str; 2], names: &str) -> Result<Value, Reason> {
         }
         attribute_path(&[message, map, &name.to_ascii_lowercase()])
     };
-    let paths: Result<_, _> = names.split('?').map(path).collect();
-    paths.map(Value::Attributes)
+    names.split('?').map(path).collect()
 }
 
 fn attribute_path(path: &[&str]) -> Result<Vec<String>, Reason> {
@@ -366,7 +386,7 @@ impl Value {
             }
         };
         match self {
-            Self::Attributes(paths) => paths.iter().all(is_early),
+            Self::Attributes(paths) | Self::WithoutQuery(paths) => paths.iter().all(is_early),
             Self::Address(socket, _) => *socket != Socket::Upstream,
             Self::StartTime(_) | Self::PeerCertificate(_) => true,
             Self::Expression(_) | Self::Outcome(_) => false,
@@ -414,6 +434,7 @@ mod tests {
     fn an_unknown_or_malformed_variable_is_never_text() {
         for format in [
             "%NOPE%",
+            "%PATH(NQ:NEW)%",
             "%REQ(a b)%",
             "%REQ%",
             "%RESPONSE_CODE(x)%",

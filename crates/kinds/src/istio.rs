@@ -10,7 +10,9 @@ mod unsupported;
 pub mod virtual_service;
 
 pub use destination_rule::DestinationRule;
-pub use extension::{JwtRule, RequestAuthentication, Telemetry, TrafficExtension, WasmPlugin};
+pub use extension::{
+    JwtPresence, JwtRule, RequestAuthentication, Telemetry, TrafficExtension, WasmPlugin,
+};
 pub use istio_gateway::IstioGateway;
 pub use policy::*;
 pub use service_entry::*;

@@ -3,7 +3,6 @@
 
 pub(crate) mod compressed;
 pub(crate) mod grpc_messages;
-pub(crate) mod joined;
 pub(crate) mod replay;
 pub(crate) mod timer;
 
@@ -17,7 +16,7 @@ use bytes::{Bytes, BytesMut};
 use http::HeaderName;
 use http_body_util::combinators::UnsyncBoxBody;
 use http_body_util::{BodyExt as _, Either, Empty, Full};
-use hyper::body::{Body, Frame, Incoming, SizeHint};
+use hyper::body::{Body, Frame, SizeHint};
 use l7_rules::gateway::headers::remove_untrusted_trailers;
 use l7_rules::validate;
 use ops::quota::QuotaPermit;
@@ -27,6 +26,7 @@ use tokio::time::{Sleep, sleep};
 use crate::body::grpc_messages::{MessageCounter, RequestBodyStats};
 use crate::body::timer::UploadProgress;
 use crate::failure::Failure;
+use crate::http2::Http2Body;
 
 /// The error type of all bodies in this crate.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;
@@ -36,6 +36,9 @@ pub(crate) type PollFrame<E = Error> = Poll<Option<Result<Frame<Bytes>, E>>>;
 
 /// A type-erased body.
 pub type AnyBody = UnsyncBoxBody<Bytes, Error>;
+
+/// A body as it arrives over HTTP/1 or HTTP/2.
+pub(crate) type Incoming = Either<hyper::body::Incoming, Http2Body>;
 
 /// How long to wait for the endpoint's `100 Continue` before reading the client's body anyway (RFC 9110 §10.1.1).
 const EXPECT_CONTINUE_TIMEOUT: Duration = Duration::from_secs(1);
@@ -102,10 +105,6 @@ struct ReadAhead {
 }
 
 impl RequestBody {
-    pub fn new(inner: Incoming, stats: Arc<RequestBodyStats>) -> Self {
-        Self::from_source(Either::Left(inner), stats)
-    }
-
     /// Replaces the body with what `filter` makes of it. The counts remain those of the client's body.
     pub(crate) fn filter(&mut self, filter: impl FnOnce(Self) -> AnyBody) {
         let filtered = Self::from_source(Either::Right(empty()), Arc::default());
@@ -245,9 +244,9 @@ impl Body for RequestBody {
             }
         }
         if let Some(Err(error)) = &frame
-            && let Some(error) = error.downcast_ref()
+            && (error.is::<hyper::Error>() || error.is::<h2::Error>())
         {
-            this.stats.set_failure(client_failure(error));
+            this.stats.set_failure(client_failure(&**error));
         }
         if let Some(Ok(frame)) = &frame
             && let Some(data) = frame.data_ref()
@@ -291,9 +290,9 @@ impl Drop for RequestBody {
 }
 
 /// Classifies an error from reading the client's body.
-fn client_failure(error: &hyper::Error) -> Failure {
+fn client_failure(error: &(dyn std::error::Error + 'static)) -> Failure {
     use std::io::{self, ErrorKind};
-    let cause = std::error::Error::source(error).unwrap_or(error);
+    let cause = error.source().unwrap_or(error);
     let message = format!("request body: {cause}").into();
     match cause.downcast_ref().map(io::Error::kind) {
         Some(ErrorKind::InvalidInput | ErrorKind::InvalidData | ErrorKind::UnexpectedEof) => {

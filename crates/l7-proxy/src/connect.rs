@@ -14,6 +14,7 @@ use l7_rules::attributes::TlsSession;
 use l7_rules::detect::HttpVersion;
 use l7_rules::traffic::affinity::HashInput;
 use l7_rules::traffic::circuit_breaker::BreakerResource;
+use l7_rules::traffic::retry::AttemptOutcome;
 use l7_rules::traffic::tls::TlsSettings;
 use l7_rules::traffic::{ConnectionSettings, LbPolicy, ProxyProtocol};
 use linkerd_bridge::Payload;
@@ -124,6 +125,15 @@ pub(crate) async fn connect_for(
         };
         let failure = match attempt.await {
             Ok((connected, resolved)) => {
+                // It ends a series of connect failures. After an HTTP error, only a response is a success.
+                if guard.is_failing() {
+                    failover::record_connect(
+                        proxy,
+                        destination,
+                        &guard,
+                        AttemptOutcome::Status(200),
+                    );
+                }
                 guard.record_success();
                 if let Some(domain) = &domain {
                     proxy.endpoints.record_reachable(domain);

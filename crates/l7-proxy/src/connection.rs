@@ -37,9 +37,9 @@ use crate::connect::UpstreamConnection;
 use crate::destination::Destination;
 use crate::downstream::{Downstream, DownstreamConnection, DownstreamPeer, Transport};
 use crate::failure::Failure;
-use crate::policy::EffectivePolicies;
+use crate::policy::{EffectivePolicies, Payload};
 use crate::proxy::Proxy;
-use crate::{connect, http, tcp};
+use crate::{connect, http, request, tcp};
 
 /// How long to wait for the client's first bytes before connecting, if the destination was last detected as HTTP.
 const SPECULATIVE_CONNECT_DELAY: Duration = Duration::from_millis(500);
@@ -179,21 +179,17 @@ async fn detect_and_serve<T: Transport>(
             cache.update(&key, false);
             let peeked = PeekedBytes { near, far };
             let payload = match first_line {
-                Some(_) => tcp::Payload::Opaque,
-                None => tcp::Payload::MayBecomeHttp,
+                Some(_) => Payload::NotHttp,
+                None => Payload::Scanned,
             };
-            let decision = tcp::authorize(&downstream);
-            match decision
-                .and_then(|log| tcp::authorize_endpoint(&downstream, &upstream).map(|()| log))
-            {
+            let authorized = async {
+                let decision = tcp::authorize(&downstream, payload)?;
+                request::ask_authorizers(&downstream).await?;
+                tcp::authorize_endpoint(&downstream, &upstream).map(|()| decision)
+            };
+            match authorized.await {
                 Ok(decision) => {
-                    let relay = tcp::relay::<T>(
-                        &downstream,
-                        client,
-                        peeked,
-                        payload,
-                        (*upstream, decision),
-                    );
+                    let relay = tcp::relay::<T>(&downstream, client, peeked, (*upstream, decision));
                     Box::pin(relay).await;
                 }
                 Err(failure) => {
@@ -209,13 +205,14 @@ async fn detect_and_serve<T: Transport>(
     }
 }
 
-/// Whether a request that is relayed as TCP would skip token rules or HTTP plugins.
+/// Whether a request that is relayed as TCP would skip token rules, an authorizer or HTTP plugins.
 fn checks_requests(downstream: &DownstreamConnection) -> bool {
-    let service = downstream.tracked.attrs().service.as_ref();
-    let policies = EffectivePolicies::lookup(&downstream.proxy.state.read(), service);
+    let attrs = downstream.tracked.attrs();
+    let policies =
+        EffectivePolicies::lookup(&downstream.proxy.state.read(), attrs.service.as_ref());
     policies
         .ok()
-        .is_none_or(|policies| policies.checks_requests(downstream.destination.port_number()))
+        .is_none_or(|policies| policies.checks_requests(attrs))
 }
 
 async fn sniff(

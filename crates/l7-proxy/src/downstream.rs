@@ -114,6 +114,7 @@ impl DownstreamPeer {
             routed: OnceLock::new(),
             endpoint: OnceLock::new(),
             flow: OnceLock::new(),
+            opaque: OnceLock::new(),
             protocol: network_policy::Protocol::Tcp,
         }
     }

@@ -497,11 +497,20 @@ impl DestinationKey {
 }
 
 impl EndpointGuard {
+    pub(crate) fn endpoint(&self) -> &Endpoint {
+        &self.endpoint
+    }
+
+    /// Whether the last connect to the endpoint has failed.
+    pub(crate) fn is_failing(&self) -> bool {
+        self.endpoints.health.read().is_failing(&self.endpoint)
+    }
+
     /// Records a successful connect, which clears the endpoint's failures.
     pub(crate) fn record_success(&self) {
-        let health = &self.endpoints.health;
         // Avoid copying the snapshot in the common case of no failures.
-        if health.read().is_failing(&self.endpoint) {
+        if self.is_failing() {
+            let health = &self.endpoints.health;
             health.update(|health| health.record_success(&self.endpoint));
         }
     }

@@ -13,9 +13,12 @@
 use std::net::SocketAddr;
 use std::pin::pin;
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use hbone::wire::PORT;
+use l7_rules::traffic::TrafficPolicy;
+use l7_rules::traffic::retry::AttemptOutcome;
+use mesh::Endpoint;
 use mesh::failover::{FailureDomain, MAX_ATTEMPTS, PROBE_INTERVAL, REMOTE_TIMEOUT};
 use ops::workers::WorkerId;
 use tokio::time::{sleep, timeout};
@@ -23,11 +26,12 @@ use tokio::time::{sleep, timeout};
 use crate::destination::Destination;
 use crate::dialer::{DirectDialer, dial, tunnel_key};
 use crate::endpoints::{
-    EndpointGuard, EndpointLocation, PickInput, PickedEndpoint, UpstreamTransport,
+    DestinationState, EndpointGuard, EndpointLocation, PickInput, PickedEndpoint, UpstreamTransport,
 };
 use crate::failure::Failure;
 use crate::proxy::Proxy;
 use crate::state::XdsState;
+use crate::telemetry::Recorder;
 
 /// Picks an endpoint, and probes an ejected domain of the destination if that is due.
 pub(crate) fn pick(
@@ -62,9 +66,48 @@ pub(crate) fn record_failure(
     }
 
     guard.record_failure(failure);
+    // As in Istio, `outlierDetection` counts it like a 503.
+    record_connect(proxy, destination, guard, AttemptOutcome::Status(503));
     if let Some(domain) = domain {
         let metrics = proxy.recorder.metrics();
         (proxy.endpoints).record_remote_failure(metrics, domain, failure);
+    }
+}
+
+/// Reports the result of a connect to the destination's own outlier detection, if it has one.
+pub(crate) fn record_connect(
+    proxy: &Proxy,
+    destination: &Destination,
+    guard: &EndpointGuard,
+    outcome: AttemptOutcome,
+) {
+    let policy = destination.policy();
+    if policy.has_outlier_detection && !policy.outliers.probation {
+        let dest_state = proxy.endpoints.destination_state(destination);
+        record_outcome(
+            &proxy.recorder,
+            (&dest_state, policy),
+            guard.endpoint(),
+            outcome,
+            Duration::ZERO,
+            Instant::now(),
+        );
+    }
+}
+
+/// Reports an outcome to load balancing and outlier detection, which may eject the endpoint.
+pub(crate) fn record_outcome(
+    recorder: &Recorder,
+    (dest_state, policy): (&DestinationState, &TrafficPolicy),
+    endpoint: &Endpoint,
+    outcome: AttemptOutcome,
+    latency: Duration,
+    now: Instant,
+) {
+    if let Some(ejected_for) = dest_state.record_outcome(policy, endpoint, outcome, latency, now) {
+        let Endpoint { workload, port } = endpoint;
+        tracing::warn!(endpoint = %workload, port, ?ejected_for, "endpoint ejected by outlier detection");
+        recorder.count_ejection();
     }
 }
 

@@ -411,6 +411,7 @@ impl Failure {
             Self::Jwt(
                 JwtError::JwksUnavailable | JwtError::NoMatchingKey | JwtError::Signature,
             ) => Code::TokenNotVerified,
+            Self::Jwt(JwtError::Missing) => Code::TokenMissing,
             Self::Jwt(_) => Code::TokenMalformed,
             Self::Unserved(UnservedError::NoPort { .. }) => Code::UnknownPort,
             Self::Unserved(_) => Code::NotServed,

@@ -12,7 +12,6 @@ mod rarely_ready;
 mod stream;
 
 use std::convert::Infallible;
-use std::error::Error as _;
 use std::future::poll_fn;
 use std::io;
 use std::mem::MaybeUninit;
@@ -25,10 +24,9 @@ use bytes::{Bytes, BytesMut};
 use futures_util::FutureExt as _;
 use http::header::{CONNECTION, HeaderValue};
 use http::{Method, Request, StatusCode};
-use hyper::body::Incoming;
-use hyper::server::conn::{http1, http2};
+use hyper::server::conn::http1;
 use hyper::service::service_fn;
-use hyper_util::rt::{TokioExecutor, TokioIo, TokioTimer};
+use hyper_util::rt::TokioIo;
 use l7_rules::detect;
 use l7_rules::detect::{DetectedProtocol, HttpVersion};
 use tokio::io::{AsyncRead, AsyncWrite, AsyncWriteExt as _, ReadBuf};
@@ -41,14 +39,14 @@ use self::limits::{StreamCounts, expiry, head_expiry};
 use self::rarely_ready::rarely_ready;
 pub(crate) use self::stream::linger;
 use self::stream::{Http1Inspector, Http1State, ReturnSlot, RewindStream, TrackedBody};
+use crate::body::Incoming;
 use crate::downstream::DownstreamConnection;
 use crate::failure::Failure;
+use crate::http2::server::Server;
+use crate::http2::{Http2Body, STREAM_WINDOW};
 use crate::local::HttpLimits;
 use crate::proxy::Proxy;
 use crate::request;
-
-/// The HTTP/2 flow control window of one stream.
-const STREAM_WINDOW: u32 = 1 << 20;
 
 /// The HTTP/2 connection window, which bounds what one client connection can make the waypoint buffer.
 const CONNECTION_WINDOW: u32 = 64 * STREAM_WINDOW;
@@ -139,31 +137,24 @@ pub(crate) async fn serve_as(
     prefix: Bytes,
     client: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
 ) {
-    let result = match version {
-        HttpVersion::Http1 => serve_http1(&downstream, prefix, client).await,
+    let reject = |reason: String| downstream.record_rejection(&Failure::ClientHttp(reason.into()));
+    let peer = downstream.peer.addr;
+    match version {
+        HttpVersion::Http1 => match serve_http1(&downstream, prefix, client).await {
+            // hyper has sent the error response itself; the request never reached the service.
+            Err(error) if error.is_parse() => reject(error.to_string()),
+            Err(error) => debug!(%peer, %error, "HTTP connection ended"),
+            Ok(()) => {}
+        },
         // Boxed, so that the futures of HTTP/1 connections do not grow by its size.
-        HttpVersion::Http2 => Box::pin(serve_http2(&downstream, prefix, client)).await,
-    };
-    match result {
-        // hyper has sent the error response itself; the request never reached the service.
-        Err(error) if error.is_parse() => {
-            let failure = Failure::ClientHttp(error.to_string().into());
-            downstream.record_rejection(&failure);
-        }
-        Err(error) => {
+        HttpVersion::Http2 => match Box::pin(serve_http2(&downstream, prefix, client)).await {
             // h2 has closed the connection, because the client broke the protocol or exceeded a limit.
-            let cause = error
-                .source()
-                .and_then(|cause| cause.downcast_ref::<h2::Error>());
-            if let Some(cause) =
-                cause.filter(|cause| cause.is_library() && downstream.outside().is_some())
-            {
-                downstream.record_rejection(&Failure::ClientHttp(cause.to_string().into()));
+            Err(error) if error.is_library() && downstream.outside().is_some() => {
+                reject(error.to_string())
             }
-            let peer = downstream.peer.addr;
-            debug!(%peer, %error, "HTTP connection ended");
-        }
-        Ok(()) => {}
+            Err(error) => debug!(%peer, %error, "HTTP connection ended"),
+            Ok(()) => {}
+        },
     }
 }
 
@@ -213,7 +204,8 @@ async fn serve_until_idle<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
     let client = RewindStream::new(prefix, client, inspector, Arc::clone(&slot));
     let service_downstream = Arc::clone(downstream);
     let service_state = Arc::clone(&state);
-    let service = service_fn(move |request| {
+    let service = service_fn(move |request: Request<_>| {
+        let request = request.map(Incoming::Left);
         let framing = service_state.pop_result();
         let in_flight = service_state.begin_request();
         let state = Arc::clone(&service_state);
@@ -306,27 +298,26 @@ async fn serve_http2(
     downstream: &Arc<DownstreamConnection>,
     prefix: Bytes,
     client: impl AsyncRead + AsyncWrite + Unpin + Send + 'static,
-) -> hyper::Result<()> {
+) -> Result<(), h2::Error> {
     let client = RewindStream::new(prefix, client, None, ReturnSlot::default());
     // A tunnel batches the writes of its streams itself.
     let client = match downstream.outside() {
         Some(_) => Either::Left(Batched::new(client)),
         None => Either::Right(client),
     };
-    let service_downstream = Arc::clone(downstream);
     let outside =
         outside_limits(downstream).map(|limits| (*limits, Arc::<StreamCounts>::default()));
-    let service_outside = outside.clone();
-    let service = service_fn(move |request: Request<Incoming>| {
-        let mut stream = service_outside.as_ref().map(|(limits, counts)| {
+    let respond = |request: Request<Http2Body>| {
+        let mut stream = outside.as_ref().map(|(limits, counts)| {
             if counts.has_excess_resets(limits.max_resets) {
-                close_for_resets(&service_downstream, limits.max_resets);
+                close_for_resets(downstream, limits.max_resets);
             }
             counts.open()
         });
         let is_connect = request.method() == Method::CONNECT;
         // HTTP/2 framing is unambiguous.
-        let responding = request::respond(Arc::clone(&service_downstream), request, Ok(()));
+        let responding =
+            request::respond(Arc::clone(downstream), request.map(Incoming::Right), Ok(()));
         responding.map(move |response| {
             if let Some(stream) = &mut stream {
                 stream.mark_answered();
@@ -334,12 +325,12 @@ async fn serve_http2(
                     stream.mark_upgraded();
                 }
             }
-            Ok::<_, Infallible>(response.map(|body| TrackedBody {
+            response.map(|body| TrackedBody {
                 body,
                 _in_flight: stream,
-            }))
+            })
         })
-    });
+    };
     let (draining, stop) = (&downstream.proxy.draining, downstream.tracked.stop());
     let limits = &downstream.proxy.limits;
     let idle = || async {
@@ -355,32 +346,33 @@ async fn serve_http2(
             () = idle() => {}
         }
     };
-    let mut builder = http2::Builder::new(TokioExecutor::new());
+    let mut builder = h2::server::Builder::new();
     builder
-        .timer(TokioTimer::new())
-        .enable_connect_protocol()
         .max_concurrent_streams(limits.streams)
         .max_header_list_size(limits.headers.bytes)
-        .initial_stream_window_size(STREAM_WINDOW)
         .initial_connection_window_size(CONNECTION_WINDOW);
     if let Some((limits, _)) = &outside {
         builder
             .initial_connection_window_size(OUTSIDE_CONNECTION_WINDOW)
             .max_pending_accept_reset_streams(limits.max_resets);
     }
-    let mut connection = pin!(builder.serve_connection(TokioIo::new(client), service));
+
+    let mut server = tokio::select! {
+        server = Server::handshake(builder, client) => server?,
+        _ = stop.stopped() => return Ok(()),
+        () = idle() => return Ok(()),
+    };
     tokio::select! {
-        result = connection.as_mut() => result,
+        result = server.serve(&respond) => return result,
+        _ = stop.stopped() => return Ok(()),
+        () = closing => {}
+    }
+    server.graceful_shutdown();
+    tokio::select! {
+        result = server.serve(&respond) => result,
         _ = stop.stopped() => Ok(()),
-        () = closing => {
-            connection.as_mut().graceful_shutdown();
-            tokio::select! {
-                result = connection => result,
-                _ = stop.stopped() => Ok(()),
-                // The client ignores the GOAWAY.
-                () = idle() => Ok(()),
-            }
-        }
+        // The client ignores the GOAWAY.
+        () = idle() => Ok(()),
     }
 }
 

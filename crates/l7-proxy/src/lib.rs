@@ -12,9 +12,11 @@
 //! | [`connection`] | the entry point: selects or detects the protocol |
 //! | [`gateway`] | the entry point for a client outside the mesh, on a listener of an ingress gateway |
 //! | `http`, `tcp`, [`udp`] | the HTTP server, the TCP proxy, and the flows of a gateway's UDP listeners |
+//! | `http2` | HTTP/2 connections of both sides, with their flow control |
 //! | `request` | the phases of a request, its filters, retries and mirrors |
 //! | [`plugin`] | Wasm plugins: their state, their VMs and their fail strategies |
 //! | [`policy`] | selects and evaluates authorization policies; closes connections after a change |
+//! | [`outdated_keys`] | asks the control plane for an issuer's new keys |
 //! | [`destination`], [`endpoints`] | what the client addressed, and the endpoint that serves it |
 //! | `connect`, `dialer`, [`dial_guard`] | connects to an endpoint, unless its address is forbidden |
 //! | `failover` | avoids and probes a remote cluster or gateway that is cut off |
@@ -40,9 +42,11 @@ mod failover;
 pub mod failure;
 pub mod gateway;
 mod http;
+mod http2;
 pub mod labels;
 pub mod local;
 pub mod otlp;
+pub mod outdated_keys;
 pub mod plugin;
 pub mod policy;
 pub mod proxy;

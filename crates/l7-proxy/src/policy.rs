@@ -14,9 +14,11 @@ pub mod tracker;
 
 use std::net::{IpAddr, SocketAddr};
 use std::sync::{Arc, OnceLock};
+use std::time::Instant;
 
 use admin_api::cause::{Cause, Code, ObjectRef};
 use http::{HeaderName, request};
+use l7_rules::authz::ext_authz::ExtAuthzConfig;
 use l7_rules::authz::jwt::{JwtError, JwtRule, VerifiedJwt};
 use l7_rules::authz::rbac::{
     AccessContext, CustomMatch, Decision, Policy, RequestAttrs, ServerName,
@@ -30,6 +32,7 @@ use mesh::{Connection, Decision as L4Decision, DenyReason, NamespacedHostname, P
 use spiffe::SpiffeId;
 
 use crate::failure::Denial;
+use crate::outdated_keys::OutdatedKeys;
 use crate::policy::cross_namespace::CrossNamespaceTcpRoute;
 use crate::state::{UnservedError, XdsState};
 
@@ -53,8 +56,35 @@ pub struct ConnectionAttrs {
     pub endpoint: OnceLock<mesh::Endpoint>,
     /// Set with `endpoint`, if NetworkPolicies apply.
     pub flow: OnceLock<Box<network_policy::WaypointCall>>,
+    /// Set once it is authorized as opaque TCP.
+    pub opaque: OnceLock<OpaqueChecks>,
     /// UDP only at a gateway's listener, where a flow is authorized like a connection.
     pub protocol: network_policy::Protocol,
+}
+
+/// What is checked at the start of a connection that is relayed as TCP. A later policy that needs more closes it.
+#[derive(Debug, Clone)]
+pub struct OpaqueChecks {
+    pub(crate) payload: Payload,
+    /// The gRPC authorizers that are asked about it.
+    pub(crate) authorizers: Box<[Box<str>]>,
+}
+
+impl ConnectionAttrs {
+    pub(crate) fn payload(&self) -> Option<Payload> {
+        self.opaque.get().map(|opaque| opaque.payload)
+    }
+}
+
+/// Whether a connection that is relayed as TCP may carry plaintext HTTP.
+#[derive(Debug, Clone, Copy, PartialEq, Eq)]
+pub(crate) enum Payload {
+    /// It has begun as another protocol.
+    NotHttp,
+    /// It is reset if its first line becomes an HTTP request.
+    Scanned,
+    /// The port declares TCP, and no policy needs a look at its bytes.
+    Unknown,
 }
 
 /// The result of the L4 check of a connection.
@@ -265,8 +295,11 @@ impl EffectivePolicies {
         &self,
         head: &mut request::Parts,
         now: i64,
+        outdated: &OutdatedKeys,
     ) -> Result<Option<VerifiedJwt>, JwtError> {
-        jwt::authenticate(self.jwt_rules(), head, now)
+        jwt::authenticate(self.jwt_rules(), head, now, |source| {
+            outdated.report(source, Instant::now())
+        })
     }
 
     fn jwt_rules(&self) -> impl Iterator<Item = &JwtRule> + Clone {
@@ -280,9 +313,21 @@ impl EffectivePolicies {
         self.jwt_rules().next().is_some()
     }
 
-    /// Whether the port has token rules or HTTP plugins.
-    pub(crate) fn checks_requests(&self, port: u16) -> bool {
-        self.has_jwt_rules() || self.any_plugin(PluginKind::Http, port).is_some()
+    /// Whether the port has token rules, or [guards its requests](Self::guards_requests), or has HTTP plugins.
+    pub(crate) fn checks_requests(&self, conn: &ConnectionAttrs) -> bool {
+        self.has_jwt_rules()
+            || self.guards_requests(conn)
+            || self
+                .any_plugin(PluginKind::Http, conn.destination.port())
+                .is_some()
+    }
+
+    /// Whether a request on this connection may need a token or an authorizer. Other protocols need neither, so the connection
+    /// is relayed as TCP only while it carries no HTTP.
+    pub(crate) fn guards_requests(&self, conn: &ConnectionAttrs) -> bool {
+        let access = self.tcp_context(conn);
+        self.jwt_rules().any(JwtRule::is_required)
+            || self.custom_matches(&access).any(|custom| !custom.dry_run)
     }
 
     /// The names of the headers, query parameters and cookies that hold tokens.
@@ -363,7 +408,58 @@ impl EffectivePolicies {
         rbac::decide(self.policies(), access)
     }
 
-    /// Authorizes an opaque TCP connection.
+    /// The first matching rule of each gRPC authorizer that must be asked about a connection.
+    pub(crate) fn connection_checks(
+        &self,
+        conn: &ConnectionAttrs,
+    ) -> Vec<(CustomMatch<'_>, &ExtAuthzConfig)> {
+        let mut checks: Vec<(CustomMatch<'_>, _)> = Vec::new();
+        for custom in self.custom_matches(&self.tcp_context(conn)) {
+            if let Ok(config) = self.settings.ext_authz_config(custom.authorizer)
+                && config.is_grpc()
+                && !custom.dry_run
+                && conn.protocol == network_policy::Protocol::Tcp
+                && checks
+                    .iter()
+                    .all(|(other, _)| other.authorizer != custom.authorizer)
+            {
+                checks.push((custom, config));
+            }
+        }
+        checks
+    }
+
+    /// What these policies need of a new connection.
+    pub(crate) fn opaque_checks(&self, conn: &ConnectionAttrs, payload: Payload) -> OpaqueChecks {
+        let checks = self.connection_checks(conn).into_iter();
+        OpaqueChecks {
+            payload: match payload {
+                Payload::Unknown if self.guards_requests(conn) => Payload::Scanned,
+                known => known,
+            },
+            authorizers: checks.map(|(custom, _)| custom.authorizer.into()).collect(),
+        }
+    }
+
+    /// Why a matching CUSTOM rule denies a connection without a check, if it does.
+    fn custom_refusal(&self, custom: &CustomMatch<'_>, conn: &ConnectionAttrs) -> Option<&str> {
+        let is_asked = |opaque: &OpaqueChecks| {
+            opaque
+                .authorizers
+                .iter()
+                .any(|name| **name == *custom.authorizer)
+        };
+        match self.settings.ext_authz_config(custom.authorizer) {
+            _ if custom.dry_run => None,
+            Err(reason) => Some(reason),
+            Ok(config) if config.is_grpc() => (!conn.opaque.get().is_none_or(is_asked))
+                .then_some("it has not been asked about this connection"),
+            // As in Istio, an HTTP authorizer is not asked about other protocols.
+            Ok(_) => (!custom.is_for_requests).then_some("it can only check HTTP requests"),
+        }
+    }
+
+    /// Authorizes an opaque TCP connection, apart from its [checks](Self::connection_checks).
     ///
     /// # Errors
     /// The reason for the denial.
@@ -371,14 +467,23 @@ impl EffectivePolicies {
         if let Some(reason) = self.deny_all_reason(conn, TrafficKind::Opaque) {
             return Err(Denial::other(reason));
         }
+        if conn.payload() == Some(Payload::Unknown) && self.guards_requests(conn) {
+            return Err(Denial::other(
+                "it may carry HTTP requests, which now need a token or an authorizer",
+            ));
+        }
+
         let access = self.tcp_context(conn);
-        let custom = self.custom_matches(&access).find(|custom| !custom.dry_run);
-        if let Some(CustomMatch {
-            rule, authorizer, ..
-        }) = custom
+        let refusal = self
+            .custom_matches(&access)
+            .find_map(|custom| Some((custom, self.custom_refusal(&custom, conn)?)));
+        if let Some((
+            CustomMatch {
+                rule, authorizer, ..
+            },
+            reason,
+        )) = refusal
         {
-            let reason = self.settings.ext_authz_config(authorizer).err();
-            let reason = reason.unwrap_or("it can only check HTTP requests");
             let cause = Cause::new(Code::ExternalAuthorization, rule_object(rule));
             return Err(Denial::new(
                 cause,

@@ -16,6 +16,7 @@ mod attempt;
 #[cfg(feature = "wasm")]
 mod callout;
 mod checkout;
+mod connection_check;
 mod filter;
 mod gateway_policy;
 mod grpc_web;
@@ -43,10 +44,8 @@ use std::time::{Instant, SystemTime, UNIX_EPOCH};
 
 use http::request::Parts;
 use http::{HeaderMap, HeaderValue, Request, Response, StatusCode, header};
-use hyper::body::{Body as _, Incoming};
-use hyper::upgrade::OnUpgrade;
+use hyper::body::Body as _;
 use l7_rules::authz::jwt::VerifiedJwt;
-use l7_rules::detect::HttpVersion;
 use l7_rules::gateway::MatchedRoute;
 use l7_rules::gateway::headers::remove_untrusted;
 use l7_rules::route::session::UnixTime;
@@ -58,6 +57,7 @@ use l7_rules::validate::framing::FramingResult;
 
 use self::admission::ExtraHeaders;
 use self::attempt::{Forwarder, Origin, UpstreamRequest, UpstreamState};
+pub(crate) use self::connection_check::ask_authorizers;
 use self::filter::{FILTERS, FILTERS_WITH_PLUGINS, Filter as _, FilterRequest, FilterState};
 use self::gateway_policy::RequestPolicies;
 use self::outgoing::REQUEST_ID;
@@ -65,10 +65,9 @@ use self::reauthorize::RewrittenRequest;
 pub(crate) use self::reply::LocalReply;
 pub(crate) use self::simulate::simulate;
 use self::target::{CurrentPort, UpstreamTarget};
-use self::upgrade::UpgradeRequest;
+use self::upgrade::{OnUpgrade, UpgradeRequest};
 use self::uri::{NormalizedUri, normalize_uri};
-use crate::body::joined::Joined;
-use crate::body::{AnyBody, RequestBody, Source};
+use crate::body::{AnyBody, Incoming, RequestBody, Source};
 use crate::downstream::{DownstreamConnection, DownstreamPeer};
 use crate::policy::request_rules::Credentials;
 use crate::policy::{ConnectionAttrs, EffectivePolicies};
@@ -257,7 +256,7 @@ impl<'c> RequestContext<'c> {
         framing?;
         let policies = self.policies()?;
         let mut request = self.validate(&policies, *{ request })?;
-        let client_upgrade = request.head.extensions.remove::<OnUpgrade>();
+        let client_upgrade = OnUpgrade::take(&mut request.head.extensions);
         if self
             .downstream
             .outside()
@@ -366,7 +365,7 @@ impl<'c> RequestContext<'c> {
         (mut head, body): (Parts, Source),
     ) -> Result<Box<ClientRequest>, LocalReply> {
         if self.downstream.proxy.recorder.taps().has_subscribers() {
-            self.capture_for_taps(policies, &head.headers);
+            self.capture_for_taps(&head.headers);
         }
         if let Some(host) = &self.downstream.peer.propagated.default_host
             && head.uri.authority().is_none()
@@ -386,6 +385,7 @@ impl<'c> RequestContext<'c> {
             self.record
                 .set_telemetry(telemetry, self.downstream.attributes(), &head.headers);
         }
+        self.record.hide_tokens(policies.token_names());
         let uri = normalize_uri(&head, policies.settings.normalization)?;
         let upgrade = UpgradeRequest::parse(&mut head, &self.downstream.proxy.upgrades)?;
         let upgrade = match upgrade {
@@ -428,7 +428,7 @@ impl<'c> RequestContext<'c> {
     }
 
     #[cold]
-    fn capture_for_taps(&mut self, policies: &EffectivePolicies, headers: &HeaderMap) {
+    fn capture_for_taps(&mut self, headers: &HeaderMap) {
         let (proxy, peer) = (&self.downstream.proxy, &self.downstream.peer);
         let xds = proxy.state.read();
         let client = xds
@@ -436,7 +436,6 @@ impl<'c> RequestContext<'c> {
             .workload_by_ip(&proxy.local.network, peer.addr.ip());
         let client = client.filter(|client| Some(&client.identity) == peer.identity.as_ref());
         self.record.capture_for_taps(headers, client.cloned());
-        self.record.hide_from_taps(policies.token_names());
     }
 
     /// Runs the filters' request hooks, then RBAC.
@@ -614,7 +613,7 @@ impl<'c> RequestContext<'c> {
                 "the endpoint's response does not match the requested upgrade",
             ));
         }
-        let upgraded = is_accepted.then(|| hyper::upgrade::on(&mut response));
+        let upgraded = OnUpgrade::take(response.extensions_mut()).filter(|_| is_accepted);
         let (mut parts, body) = response.into_parts();
         validate::remove_hop_by_hop(&mut parts.headers);
         if let Some(forward) = forward {
@@ -652,9 +651,6 @@ impl<'c> RequestContext<'c> {
             )),
             (None, _) => Ok(Forwarded::Response(
                 response.map(|()| match upstream.trailer_reader.take() {
-                    None if upstream.version == HttpVersion::Http2 => {
-                        crate::body::streamed(Joined::new(body))
-                    }
                     None => crate::body::streamed(body),
                     Some(reader) => reader.into_body(body),
                 }),

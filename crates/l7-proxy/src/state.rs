@@ -25,6 +25,7 @@ use tokio::time::{Instant, timeout_at};
 
 pub use self::backend_certificate::BackendCertificate;
 use crate::local::LocalInfo;
+use crate::outdated_keys::OutdatedKeys;
 
 /// The fields are updated independently: a service may be in `mesh` before it is in `served`, or the reverse.
 #[derive(Default)]
@@ -94,20 +95,20 @@ impl XdsState {
             .served
             .get(&service.key())
             .and_then(|config| config.port(name.port));
-        let has_own_tls =
-            name.subset.is_empty() && served.is_some_and(|port| port.policy.tls.is_some());
-        if !has_own_tls && let Some(found) = self.clusters.find(&service.namespace, name, caller)? {
-            return Ok(found.clone());
-        }
+        let Some(port) = served.filter(|port| name.subset.is_empty() && port.policy.tls.is_some())
+        else {
+            return self
+                .clusters
+                .find(&service.namespace, name, caller)
+                .cloned();
+        };
 
         Ok(route::Destination {
             namespace: Arc::clone(&service.namespace),
             hostname: Arc::clone(&service.hostname),
             port: name.port,
-            protocol: served.map_or(route::Protocol::Http1, |port| port.protocol),
-            policy: served
-                .map(|port| Arc::clone(&port.policy))
-                .unwrap_or_default(),
+            protocol: port.protocol,
+            policy: Arc::clone(&port.policy),
         })
     }
 
@@ -145,6 +146,7 @@ impl XdsState {
 pub struct SharedState {
     xds: RwLock<XdsState>,
     changed: watch::Sender<u64>,
+    pub outdated_keys: OutdatedKeys,
 }
 
 impl SharedState {
@@ -155,6 +157,7 @@ impl SharedState {
                 ..XdsState::default()
             }),
             changed: watch::Sender::new(0),
+            outdated_keys: OutdatedKeys::default(),
         }
     }
 

@@ -22,6 +22,7 @@ use l7_rules::detect::sni::{ClientHelloInfo, SniParser};
 use l7_rules::route::{Protocol, Table};
 use l7_rules::settings::TrafficKind;
 use mesh::AccessOutcome;
+use proto::waypoint::listener::Kind;
 use proxy_core::telemetry::NearSide;
 use tokio::io::{AsyncRead, AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::TcpStream;
@@ -37,7 +38,8 @@ use crate::failure::Failure;
 use crate::labels::MetricLabels;
 use crate::policy::cross_namespace::CrossNamespaceTcpRoute;
 use crate::policy::inbound::{self, InboundCaller};
-use crate::policy::{EffectivePolicies, listener_denial, network};
+use crate::policy::{EffectivePolicies, Payload, listener_denial, network};
+use crate::request::ask_authorizers;
 use crate::telemetry::{DecisionLog, TcpRecord, TcpRecordParams};
 use crate::upstream::UpstreamStream;
 
@@ -78,14 +80,7 @@ pub(crate) async fn serve<T: Transport>(downstream: &DownstreamConnection, mut i
     match incoming.accept() {
         Ok(client) => {
             let peeked = PeekedBytes::default();
-            relay::<T>(
-                downstream,
-                client,
-                peeked,
-                Payload::Opaque,
-                (upstream, decision),
-            )
-            .await;
+            relay::<T>(downstream, client, peeked, (upstream, decision)).await;
         }
         Err(failure) => downstream.record_rejection(&failure),
     }
@@ -122,12 +117,28 @@ fn sni_use(downstream: &DownstreamConnection) -> Result<SniUse, Failure> {
     })
 }
 
+/// What is known of a connection to a port that declares TCP or TLS, before any byte is relayed.
+fn declared_payload(downstream: &DownstreamConnection, sni_use: SniUse) -> Payload {
+    let is_passthrough = downstream
+        .outside()
+        .is_some_and(|client| client.listener.kind == Kind::TlsPassthrough);
+    // In both cases, it must begin with a ClientHello.
+    if is_passthrough || sni_use != SniUse::Unused {
+        Payload::NotHttp
+    } else {
+        Payload::Unknown
+    }
+}
+
 /// Determines whether the SNI is needed, and authorizes the connection unless that depends on the SNI.
 fn precheck(downstream: &DownstreamConnection) -> Result<(Option<DecisionLog>, SniUse), Failure> {
     let sni_use = sni_use(downstream)?;
     let decision = match sni_use {
         SniUse::Authorization => None,
-        SniUse::Routing | SniUse::Unused => Some(authorize(downstream)?),
+        SniUse::Routing | SniUse::Unused => Some(authorize(
+            downstream,
+            declared_payload(downstream, sni_use),
+        )?),
     };
     Ok((decision, sni_use))
 }
@@ -157,7 +168,7 @@ async fn serve_with_sni<T: Transport>(
         let _ok = server_name.set(hello.server_name);
         let decision = match decision {
             Some(decision) => decision,
-            None => authorize(downstream)?,
+            None => authorize(downstream, Payload::NotHttp)?,
         };
         let name = server_name.get().and_then(Option::as_deref);
         let upstream = connect(downstream, name).await?;
@@ -169,14 +180,7 @@ async fn serve_with_sni<T: Transport>(
                 near: buf.freeze(),
                 ..PeekedBytes::default()
             };
-            relay::<T>(
-                downstream,
-                client,
-                peeked,
-                Payload::Opaque,
-                (upstream, decision),
-            )
-            .await;
+            relay::<T>(downstream, client, peeked, (upstream, decision)).await;
         }
         Err(failure) => {
             T::reset(&mut client);
@@ -197,7 +201,10 @@ pub(crate) fn denial(downstream: &DownstreamConnection) -> Option<Failure> {
 }
 
 /// Marks the connection as opaque TCP and authorizes it. Returns the decision's access log fields.
-pub(crate) fn authorize(downstream: &DownstreamConnection) -> Result<DecisionLog, Failure> {
+pub(crate) fn authorize(
+    downstream: &DownstreamConnection,
+    payload: Payload,
+) -> Result<DecisionLog, Failure> {
     let (proxy, peer, tracked) = (&downstream.proxy, &downstream.peer, &downstream.tracked);
     let record = |decision| proxy.recorder.record_decision(peer.worker, &decision);
     tracked.mark_opaque();
@@ -207,7 +214,12 @@ pub(crate) fn authorize(downstream: &DownstreamConnection) -> Result<DecisionLog
         if let Some(reason) = listener_denial(&xds, attrs) {
             return Err(Failure::Denied(reason));
         }
-        EffectivePolicies::lookup(&xds, attrs.service.as_ref())?
+        // Under the lock, so that the check after a later change sees it.
+        let policies = EffectivePolicies::lookup(&xds, attrs.service.as_ref())?;
+        attrs
+            .opaque
+            .get_or_init(|| policies.opaque_checks(attrs, payload));
+        policies
     };
     let has_no_rules = policies.is_empty()
         && policies
@@ -255,11 +267,12 @@ async fn read_client_hello(
     Err(tls_error("the ClientHello is too large"))
 }
 
-/// Connects to an endpoint whose inbound policy admits the client.
+/// Asks the authorizers, and connects to an endpoint whose inbound policy admits the client.
 async fn connect(
     downstream: &DownstreamConnection,
     server_name: Option<&str>,
 ) -> Result<UpstreamConnection, Failure> {
+    ask_authorizers(downstream).await?;
     let upstream = connect_by_route(downstream, server_name).await?;
     authorize_endpoint(downstream, &upstream)?;
     Ok(upstream)
@@ -336,20 +349,11 @@ async fn connect_by_route(
     Ok(upstream)
 }
 
-/// What is known about the protocol of a connection that is relayed.
-#[derive(Debug, Clone, Copy, PartialEq, Eq)]
-pub(crate) enum Payload {
-    Opaque,
-    /// The port declares no protocol, and the client's first line is incomplete.
-    MayBecomeHttp,
-}
-
 /// Relays in both directions, starting with the bytes that were already read.
 pub(crate) async fn relay<T: Transport>(
     downstream: &DownstreamConnection,
     client: T::Stream,
     peeked: PeekedBytes,
-    payload: Payload,
     (upstream, decision): (UpstreamConnection, DecisionLog),
 ) {
     let (proxy, peer, tracked) = (&downstream.proxy, &downstream.peer, &downstream.tracked);
@@ -398,8 +402,8 @@ pub(crate) async fn relay<T: Transport>(
         record
     };
     let routed = tracked.attrs().routed.get();
-    let is_scanned =
-        payload == Payload::MayBecomeHttp || routed.is_some_and(|routed| routed.may_be_http);
+    let is_scanned = tracked.attrs().payload() == Some(Payload::Scanned)
+        || routed.is_some_and(|routed| routed.may_be_http);
     match stream {
         stream if is_scanned => {
             let record = open(NearSide::Client);

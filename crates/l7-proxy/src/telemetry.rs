@@ -4,6 +4,7 @@
 
 mod access_log;
 mod connection_tap;
+mod credentials;
 mod decisions;
 mod failing_calls;
 mod failure_entry;

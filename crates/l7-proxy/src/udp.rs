@@ -28,6 +28,7 @@ use crate::endpoints::{ResolvedEndpoint, UpstreamTransport};
 use crate::failure::Failure;
 use crate::gateway::Client;
 use crate::labels::{ConnectionSecurity, MetricLabels};
+use crate::policy::Payload::NotHttp;
 use crate::proxy::Proxy;
 use crate::simulation::{Simulation, call_to};
 use crate::state::{XdsState, own_workload};
@@ -132,7 +133,7 @@ pub(crate) fn simulate(
     let client = downstream
         .outside()
         .ok_or_else(|| Failure::no_route("a waypoint takes no UDP"))?;
-    simulate_authorization(downstream, simulation)?;
+    simulate_authorization(downstream, simulation, NotHttp)?;
 
     let mut servers: Vec<Arc<Workload>> = Vec::new();
     for port in 0..ENDPOINT_SAMPLES as u16 {
@@ -194,7 +195,7 @@ impl Upstream {
         listener: &Listener,
     ) -> Result<(Self, TcpRecord), Failure> {
         let DownstreamConnection { proxy, peer, .. } = downstream;
-        let decision = authorize(downstream)?;
+        let decision = authorize(downstream, NotHttp)?;
         // A flow cannot count its passes, so a loop would never end.
         if peer.addr.ip() == proxy.local.address || proxy.is_replica(peer.addr.ip()) {
             return Err(Failure::no_route(

@@ -103,13 +103,10 @@ impl HostClusters {
 #[derive(Debug, Default)]
 pub struct Clusters {
     by_name: HashMap<Arc<str>, HostClusters>,
-    /// Stays set after the last removal, because a removed plugin may still make calls.
-    has_received: bool,
 }
 
 impl Clusters {
     pub fn insert(&mut self, resource_name: Arc<str>, clusters: HostClusters) {
-        self.has_received = true;
         self.by_name.insert(resource_name, clusters);
     }
 
@@ -117,8 +114,7 @@ impl Clusters {
         self.by_name.remove(resource_name);
     }
 
-    /// Finds a cluster of a service in `namespace`, with the rules that the namespace `caller` sees. `None` if the control
-    /// plane is too old to send clusters.
+    /// Finds a cluster of a service in `namespace`, with the rules that the namespace `caller` sees.
     ///
     /// # Errors
     /// If it must not be called.
@@ -127,11 +123,7 @@ impl Clusters {
         namespace: &str,
         name: ClusterName<'_>,
         caller: &str,
-    ) -> Result<Option<&Destination>, ClusterError> {
-        if !self.has_received && name.subset.is_empty() {
-            return Ok(None);
-        }
-
+    ) -> Result<&Destination, ClusterError> {
         let own = format!("{namespace}/{}/{caller}", name.host);
         let shared = &own[..own.len() - caller.len() - 1];
         let host = self
@@ -145,7 +137,7 @@ impl Clusters {
             cluster.port == u32::from(name.port) && *cluster.subset == *name.subset
         });
         let found = found.ok_or_else(|| host.otherwise.clone())?;
-        found.destination.as_ref().map(Some).map_err(Clone::clone)
+        found.destination.as_ref().map_err(Clone::clone)
     }
 }
 
@@ -198,7 +190,7 @@ mod tests {
     #[test]
     fn a_callers_resource_replaces_the_shared_one() {
         let all = with_resources(&[("shop/web", ""), ("shop/web/edge", "needs TLS")]);
-        assert_eq!(all.find("shop", NAME, "other").unwrap().unwrap().port, 80);
+        assert_eq!(all.find("shop", NAME, "other").unwrap().port, 80);
         assert_eq!(
             all.find("shop", NAME, "edge"),
             Err(ClusterError::Refused("needs TLS".into()))

@@ -64,6 +64,8 @@ enum Part {
 enum Source {
     /// The first of these that is not empty. An unsupported variable has none.
     Expressions(Vec<Expression>),
+    /// The same, up to the first `?`.
+    WithoutQuery(Vec<Expression>),
     StartTime(Vec<TimePart>),
     Address(Socket, AddressPart),
     PeerCertificate(CertificatePart),
@@ -91,7 +93,7 @@ impl Format {
     fn expressions(&self) -> impl Iterator<Item = &Expression> {
         self.0.iter().flat_map(|part| match part {
             Part::Variable {
-                source: Source::Expressions(choices),
+                source: Source::Expressions(choices) | Source::WithoutQuery(choices),
                 ..
             } => choices.as_slice(),
             _ => &[],
@@ -186,6 +188,9 @@ impl Source {
             format::Value::Attributes(paths) => {
                 Self::Expressions(paths.iter().flat_map(operand).collect())
             }
+            format::Value::WithoutQuery(paths) => {
+                Self::WithoutQuery(paths.iter().flat_map(operand).collect())
+            }
             format::Value::Expression(wire) => {
                 Self::Expressions(Vec::from_iter(Expression::compile(&wire)))
             }
@@ -198,13 +203,10 @@ impl Source {
 
     fn value(&self, attrs: &Stream<'_>) -> Option<Vec<u8>> {
         let text = match self {
-            Self::Expressions(choices) => {
-                let values = choices.iter().filter_map(|choice| choice.eval(attrs));
-                let mut values = values.map(|value| match value {
-                    Value::Text(bytes) => bytes,
-                    other => other.to_text().into_bytes(),
-                });
-                return values.find(|value| !value.is_empty());
+            Self::Expressions(choices) => return first_value(choices, attrs),
+            Self::WithoutQuery(choices) => {
+                let value = first_value(choices, attrs)?;
+                return value.split(|byte| *byte == b'?').next().map(Vec::from);
             }
             Self::StartTime(parts) => format_time(parts, attrs.started),
             Self::Address(socket, part) => {
@@ -228,6 +230,15 @@ impl Source {
         };
         Some(text.into_bytes())
     }
+}
+
+fn first_value(choices: &[Expression], attrs: &Stream<'_>) -> Option<Vec<u8>> {
+    let values = choices.iter().filter_map(|choice| choice.eval(attrs));
+    let mut values = values.map(|value| match value {
+        Value::Text(bytes) => bytes,
+        other => other.to_text().into_bytes(),
+    });
+    values.find(|value| !value.is_empty())
 }
 
 fn address(socket: Socket, attrs: &Stream<'_>) -> Option<SocketAddr> {

@@ -256,6 +256,12 @@ pub struct CapturedHeaders {
     bytes: u64,
 }
 
+impl CapturedHeaders {
+    pub fn values_mut(&mut self) -> impl Iterator<Item = (&HeaderName, &mut Vec<u8>)> {
+        self.values.iter_mut().map(|(name, value)| (&*name, value))
+    }
+}
+
 impl Headers for CapturedHeaders {
     fn pairs(&self) -> Box<dyn Iterator<Item = (&[u8], &[u8])> + '_> {
         Box::new(

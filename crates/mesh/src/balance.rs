@@ -72,7 +72,7 @@ pub enum NoEndpoint {
     NoCapacity,
     #[error("its endpoints are in other clusters, where it has no usable waypoint")]
     NoRemoteWaypoint,
-    #[error("failure accrual has ejected all of its endpoints")]
+    #[error("all of its endpoints are ejected after errors")]
     AllEjected,
 }
 

@@ -75,7 +75,7 @@ fn check_request(rules: &[JwtRule], text: &str) {
 type AuthnOutcome = (Result<Option<String>, String>, HeaderMap);
 
 fn evaluate(rules: &[JwtRule], mut head: Parts) -> AuthnOutcome {
-    let outcome = authenticate(rules.iter(), &mut head, NOW);
+    let outcome = authenticate(rules.iter(), &mut head, NOW, |_| {});
     let claims = outcome.map(|accepted| accepted.map(|accepted| format!("{:?}", accepted.claims)));
     (claims.map_err(|error| error.to_string()), head.headers)
 }

@@ -162,7 +162,8 @@ fn at_waypoint(resources: &[ResourceChange], callers: &[SpiffeId]) -> Vec<(Strin
         for (method, header) in [("GET", "x-other"), ("PUT", "x-other"), ("GET", "x-token")] {
             let request = http::Request::get("/").header(header, "Key forged");
             let (mut head, ()) = request.body(()).unwrap().into_parts();
-            let token = l7_rules::authz::jwt::authenticate(settings.jwt_rules.iter(), &mut head, 0);
+            let token =
+                l7_rules::authz::jwt::authenticate(settings.jwt_rules.iter(), &mut head, 0, |_| {});
             let access = AccessContext {
                 identity: Some(identity),
                 source_ip: ip,

@@ -6,7 +6,7 @@
 //!  index: wanted sources ─► schedule (pure) ─► fetch (address: SSRF check) ─► controller ─► index
 //! ```
 //!
-//! A fetched JWKS is kept until a newer one replaces it. A failed fetch is retried with exponential backoff. Namespaces
+//! A fetched JWKS is kept until a newer one replaces it, and is fetched early if a proxy misses a key in it. A failed fetch is retried with exponential backoff. Namespaces
 //! share no limit on fetches in progress, so silent issuers delay only their own namespace.
 
 mod address;
@@ -27,6 +27,7 @@ use tokio::time::{Instant, sleep_until};
 pub(crate) use self::address::refusal as address_refusal;
 pub(crate) use self::fetch::JwksFetcher;
 use self::schedule::FetchSchedule;
+use crate::xds::outdated_jwks::OutdatedJwks;
 
 /// How many DNS lookups one namespace can have in progress. They outlast their fetches, on threads that all share.
 const LOOKUPS_PER_NAMESPACE: usize = 8;
@@ -37,6 +38,7 @@ pub(crate) type JwksUpdate = (JwksSource, Result<String, String>);
 /// Fetches and refreshes the wanted JWKS, and sends the result of each fetch.
 pub(crate) async fn run(
     mut wanted: watch::Receiver<JwksSources>,
+    outdated: Arc<OutdatedJwks>,
     updates: mpsc::Sender<JwksUpdate>,
     fetcher: JwksFetcher,
     drain: DrainSignal,
@@ -66,9 +68,14 @@ pub(crate) async fn run(
         };
         tokio::select! {
             changed = wanted.changed() => match changed {
-                Ok(()) => schedule.set_wanted(wanted.borrow_and_update().clone(), Instant::now()),
+                Ok(()) => {
+                    let wanted = wanted.borrow_and_update().clone();
+                    outdated.set_known(wanted.values().flatten().map(JwksSource::id));
+                    schedule.set_wanted(wanted, Instant::now());
+                }
                 Err(_) => return,
             },
+            ids = outdated.take() => schedule.fetch_soon(&ids),
             () = drain.requested() => return,
             () = timer => {}
             Some(joined) = running.join_next() => {

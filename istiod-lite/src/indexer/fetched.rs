@@ -64,7 +64,8 @@ impl FetchedInputs {
         let (jwks_sources, sources_rx) = watch::channel(JwksSources::new());
         // The indexer drains this quickly, and a fetcher can wait.
         let (jwks_tx, jwks_rx) = mpsc::channel(16);
-        let fetch = jwks::run(sources_rx, jwks_tx, fetcher, drain.clone());
+        let outdated = Arc::clone(&state.connections.outdated_jwks);
+        let fetch = jwks::run(sources_rx, outdated, jwks_tx, fetcher, drain.clone());
         task::spawn("JWKS fetcher", fetch);
 
         let (referenced, wanted) = watch::channel(references::Wanted::default());

@@ -14,6 +14,7 @@ use tokio::sync::Notify;
 
 use super::missing_keys::MissingKeyStates;
 use super::node::NodeMetadata;
+use super::outdated_jwks::OutdatedJwks;
 use super::plugin_states::PluginStates;
 use super::session::Session;
 use super::unserved::UnservedClients;
@@ -37,6 +38,7 @@ pub struct Connections {
     /// What the proxies report about their plugins.
     pub(crate) plugins: PluginStates,
     pub(crate) missing_keys: MissingKeyStates,
+    pub(crate) outdated_jwks: Arc<OutdatedJwks>,
 }
 
 /// One of a pod's streams; dropping it frees the slot.

@@ -332,6 +332,18 @@ impl ClientStream {
                 return Ok(());
             }
         }
+        if request.fields.type_url == proto::WAYPOINT_TYPE_URL
+            && request.fields.response_nonce == proto::RESOURCE_STATES_NONCE
+        {
+            if self.session.waypoint().is_some() {
+                let sources = request.fields.resource_states.into_iter();
+                self.context
+                    .connections
+                    .outdated_jwks
+                    .report(sources.map(|state| state.name));
+            }
+            return Ok(());
+        }
         let outcome = self.session.handle_request(request);
         let outcome = outcome.map_err(|error| StreamEnd::Limit {
             refusal: Refusal::NameLimit,

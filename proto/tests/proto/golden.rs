@@ -849,6 +849,7 @@ fn waypoint_settings_and_policies() {
                     claim: text("c"),
                 }],
                 space_delimited: vec![text("s")],
+                required: false,
             }],
             closures: vec![waypoint::Closure {
                 without_plugins: false,

@@ -108,14 +108,7 @@ impl Snapshot {
             .filter_map(|name| self.secret(secrets, name, &owner))
             .collect();
 
-        // A control plane of release 0.2 sends no ids, and a proxy may change between that and a newer one.
-        let by_name = || {
-            previous
-                .by_id
-                .values()
-                .find(|kept| kept.listener.name == listener.name)
-        };
-        let kept = previous.by_id.get(&listener.id).or_else(by_name);
+        let kept = previous.by_id.get(&listener.id);
         let kept = kept.filter(|kept| admission(&kept.listener) == admission(listener));
         let unchanged = kept
             .filter(|kept| kept.listener.tls == listener.tls && kept.certificates == certificates);

@@ -47,7 +47,6 @@ pub struct PluginsConfig {
 /// Who fetches the modules that are not files.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub enum ModuleSource {
-    /// If it is too old for that, the proxy does.
     ControlPlane,
     Proxy,
 }

@@ -45,11 +45,6 @@ impl Handler for ClusterHandler {
         true
     }
 
-    /// An older control plane does not serve the type.
-    fn is_required(&self) -> bool {
-        false
-    }
-
     fn apply(&mut self, resources: Vec<Resource>, removed: Vec<String>) -> Vec<Rejection> {
         let mut updated = Vec::new();
         let mut rejections = Vec::new();

@@ -24,11 +24,6 @@ impl Handler for PluginHandler {
         Some(self.0.states())
     }
 
-    /// An older control plane does not serve the type.
-    fn is_required(&self) -> bool {
-        false
-    }
-
     fn apply(&mut self, resources: Vec<Resource>, removed: Vec<String>) -> Vec<Rejection> {
         let updates = resources.into_iter().map(|resource| Update {
             plugin: proto::waypoint::Plugin::decode(&*resource.body)

@@ -1,13 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Fixture: a service whose cluster asks for TLS.
 
-use l7_rules::cluster::HostClusters;
 use proto::waypoint as wire;
 use tokio::net::TcpListener;
 use tokio::task::JoinHandle;
 use tokio_rustls::LazyConfigAcceptor;
 
-use crate::harness::{TestEnv, host};
+use crate::harness::{TestEnv, set_policy};
 
 /// Adds the service. The task returns the SNI and the ALPN protocols of its first connection, and then closes it.
 pub(crate) async fn add_tls_service(env: &mut TestEnv, name: &str) -> JoinHandle<String> {
@@ -42,22 +41,4 @@ pub(crate) async fn add_tls_service(env: &mut TestEnv, name: &str) -> JoinHandle
             protocols.escape_ascii()
         )
     })
-}
-
-pub(crate) fn set_policy(env: &TestEnv, name: &str, policy: wire::TrafficPolicy) {
-    let cluster = wire::Cluster {
-        port: 80,
-        traffic_policy: Some(policy),
-        ..wire::Cluster::default()
-    };
-    let resource = format!("shop/{}", host(name));
-    let clusters = HostClusters::compile(
-        &resource,
-        wire::Clusters {
-            clusters: vec![cluster],
-            refusal: String::new(),
-        },
-    );
-    env.state
-        .update_clusters(vec![(resource.into(), clusters)], &[]);
 }

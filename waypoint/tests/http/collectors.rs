@@ -393,3 +393,43 @@ async fn an_export_uses_the_tls_settings_of_its_service() {
     assert_eq!(env.get(vip, "/").await.status, 200);
     assert_eq!(with_timeout(hello).await.unwrap(), "tls.example h2");
 }
+
+#[tokio::test]
+async fn logs_and_spans_hide_credentials() {
+    let mut env = TestEnv::new().await;
+    let mut otel = start_collector().await;
+    env.add_service("otel", &[otel.address]);
+    let vip = env.add_service("app", &[application("one").await]);
+    env.serve("app", Protocol::Http1, vec![]);
+    let format = "%PATH% %PATH(NQ:ORIG)% %REQ_WITHOUT_QUERY(x-none?referer)% %REQ(referer)% %REQ(authorization)%";
+    env.set_telemetry(&Telemetry {
+        tracing: Some(Tracing {
+            collector: collector_ref(),
+            sampled_per_million: 1_000_000,
+            ..Tracing::default()
+        }),
+        access_logs: Some(AccessLogs {
+            each: vec![AccessLog {
+                format: Some(Format::Text(format.into())),
+                collector: collector_ref(),
+                ..AccessLog::default()
+            }],
+        }),
+        ..Telemetry::default()
+    });
+
+    let target = "/a?access_token=s3cret&next=%2Fb%3Ftoken%3Ds3cret&page=2";
+    let request = Request::get(target)
+        .header("host", "app.shop")
+        .header("referer", "http://a/?code=s3cret")
+        .header("authorization", "s3cret");
+    let response = env.send(vip, request.body(Full::default()).unwrap()).await;
+    assert_eq!(response.echoed()["uri"], target);
+
+    let spans = with_timeout(otel.traces.recv()).await.unwrap();
+    let logs = with_timeout(otel.logs.recv()).await.unwrap();
+    let exported = format!("{spans:?} {logs:?}");
+    assert!(!exported.contains("s3cret"), "{exported}");
+    let line = "/a?access_token=[hidden]&next=[hidden]&page=2 /a http://a/ http://a/?code=[hidden] [hidden]";
+    assert!(exported.contains(line), "{exported}");
+}

@@ -13,11 +13,14 @@ use parking_lot::Mutex;
 use proto::auth::authorization_server::{Authorization, AuthorizationServer};
 use proto::auth::check_response::HttpResponse;
 use proto::{auth, waypoint as wire};
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use tokio::net::{TcpListener, TcpSocket};
 use tokio_stream::wrappers::TcpListenerStream;
 use wire::authorizer::Protocol;
 
-use crate::harness::{LONG_TIMEOUT, TestEnv, application, get, host, http_server, with_timeout};
+use crate::harness::{
+    LONG_TIMEOUT, TestEnv, application, get, host, http_server, tcp_echo, with_timeout,
+};
 use crate::policies::{path_prefix, policy};
 
 /// A gRPC ext_authz server that decides by the `x-say` header and records each check request.
@@ -32,10 +35,17 @@ impl Authorization for FakeAuthorizer {
     ) -> Result<tonic::Response<auth::CheckResponse>, tonic::Status> {
         let check = request.into_inner();
         self.0.lock().push(check.clone());
+        // Of connections, it allows only the first.
         let http = check
             .attributes
-            .and_then(|attributes| attributes.request?.http)
-            .unwrap();
+            .and_then(|attributes| attributes.request?.http);
+        let http = http.unwrap_or_else(|| auth::attribute_context::HttpRequest {
+            headers: (self.0.lock().len() > 1)
+                .then(|| ("x-say".into(), "no".into()))
+                .into_iter()
+                .collect(),
+            ..Default::default()
+        });
         let option = |key: &str, value: &str| auth::HeaderValueOption {
             header: Some(auth::HeaderValue {
                 key: key.into(),
@@ -423,4 +433,106 @@ async fn a_check_uses_the_tls_settings_of_its_service() {
     let hello = crate::clusters::add_tls_service(&mut env, "judge").await;
     assert_eq!(env.get(vip, "/ask").await.status, 403);
     assert_eq!(with_timeout(hello).await.unwrap(), "tls.example h2");
+}
+
+/// A TCP echo server on a port with this protocol, where `/ask` or, without conditions, everything needs an authorizer.
+async fn guarded_echo(
+    protocol: wire::Protocol,
+    authorizer: Protocol,
+    conditions: &[wire::Condition],
+) -> (TestEnv, SocketAddr) {
+    let (mut env, _) = setup(None, authorizer, |_| {}).await;
+    let vip = env.add_service("db", &[tcp_echo().await]);
+    env.serve_with_authz("db", protocol, vec![], vec![custom(conditions)]);
+    (env, vip)
+}
+
+fn custom(conditions: &[wire::Condition]) -> wire::Policy {
+    wire::Policy {
+        authorizer: "judge".into(),
+        ..policy("ask", wire::PolicyAction::Custom, &[conditions])
+    }
+}
+
+fn over_http() -> Protocol {
+    Protocol::Http(wire::HttpAuthorizer::default())
+}
+
+/// Whether the server gets this text, and sends it back.
+async fn is_echoed(stream: &mut hbone::Stream, text: &str) -> bool {
+    let mut echo = vec![0; text.len()];
+    stream.write_all(text.as_bytes()).await.is_ok()
+        && with_timeout(stream.read_exact(&mut echo)).await.is_ok()
+        && echo == text.as_bytes()
+}
+
+#[tokio::test]
+async fn a_rule_for_requests_passes_tcp_but_no_http_inside_it() {
+    for protocol in [
+        wire::Protocol::Tcp,
+        wire::Protocol::Tls,
+        wire::Protocol::Detect,
+    ] {
+        let (env, vip) = guarded_echo(protocol, over_http(), &[path_prefix("/ask")]).await;
+        for (text, is_relayed) in [
+            ("\0\0\0\x08query\n", true),
+            ("GET /ask HTTP/1.1\r\nhost: a\r\n\r\n", false),
+            ("\r\nGET /ask HTTP/1.0\r\n\r\n", false),
+            ("PRI * HTTP/2.0\r\n\r\nSM\r\n\r\n", false),
+        ] {
+            let mut stream = env.connect(vip).await;
+            assert_eq!(
+                is_echoed(&mut stream, text).await,
+                is_relayed,
+                "{protocol:?} {text:?}"
+            );
+        }
+    }
+}
+
+#[tokio::test]
+async fn a_rule_for_all_traffic_denies_tcp_that_its_http_authorizer_cannot_check() {
+    let (env, vip) = guarded_echo(wire::Protocol::Tcp, over_http(), &[]).await;
+    assert!(env.try_connect(vip).await.is_err());
+}
+
+#[tokio::test]
+async fn a_grpc_authorizer_is_asked_about_each_connection() {
+    for protocol in [wire::Protocol::Tcp, wire::Protocol::Detect] {
+        let (mut env, vip) =
+            guarded_echo(protocol, Protocol::Grpc(()), &[path_prefix("/ask")]).await;
+        let (authorizer, address) = start_authorizer().await;
+        env.add_service("judge", &[address]);
+
+        let mut first = env.connect(vip).await;
+        assert!(is_echoed(&mut first, "\0query\n").await, "{protocol:?}");
+        if let Ok(mut second) = env.try_connect(vip).await {
+            assert!(!is_echoed(&mut second, "\0query\n").await, "{protocol:?}");
+        }
+
+        assert_eq!(env.reauthorize(), 0);
+        let checks = authorizer.0.lock();
+        let attributes = checks[1].attributes.as_ref().unwrap();
+        assert_eq!(
+            attributes.source.as_ref().unwrap().principal,
+            crate::harness::CLIENT
+        );
+    }
+}
+
+#[tokio::test]
+async fn a_new_rule_for_requests_closes_only_the_connections_that_may_carry_http() {
+    let conditions = [path_prefix("/ask")];
+    let (env, vip) = guarded_echo(wire::Protocol::Tcp, over_http(), &conditions).await;
+    let mut scanned = env.connect(vip).await;
+    assert!(is_echoed(&mut scanned, "\0query\n").await);
+    env.serve("db", wire::Protocol::Tcp, vec![]);
+    let mut unknown = env.connect(vip).await;
+    assert!(is_echoed(&mut unknown, "GET / HTTP/1.1\r\n\r\n").await);
+
+    env.serve_with_authz("db", wire::Protocol::Tcp, vec![], vec![custom(&conditions)]);
+
+    assert_eq!(env.reauthorize(), 1);
+    assert!(is_echoed(&mut scanned, "query\n").await);
+    assert!(!is_echoed(&mut unknown, "GET /ask HTTP/1.1\r\n\r\n").await);
 }

@@ -14,5 +14,6 @@ mod listeners;
 mod load_balancers;
 mod policies;
 mod requests;
+mod small_frames;
 mod tls;
 mod variables;

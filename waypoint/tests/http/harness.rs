@@ -22,6 +22,7 @@ use l7_proxy::otlp;
 use l7_proxy::proxy::{Proxy, ProxyParts};
 use l7_proxy::state::SharedState;
 use l7_proxy::telemetry::Recorder;
+use l7_rules::cluster::HostClusters;
 use l7_rules::route;
 use l7_rules::settings::Settings;
 use mesh::address::{GatewayDestination, NetworkAddress, Ports};
@@ -247,6 +248,7 @@ impl TestEnv {
             pod.services = [member(&hostname, 80, application.port())].into();
             self.state.update_mesh(|mesh| mesh.upsert_workload(pod));
         }
+        set_policy(self, name, wire::TrafficPolicy::default());
         SocketAddr::new(address, 80)
     }
 
@@ -624,4 +626,22 @@ pub(crate) fn member(hostname: &str, port: u16, target: u16) -> Membership {
         service: NamespacedHostname::new("shop", hostname),
         ports: [(port, target)].into_iter().collect::<Ports>(),
     }
+}
+
+pub(crate) fn set_policy(env: &TestEnv, name: &str, policy: wire::TrafficPolicy) {
+    let cluster = wire::Cluster {
+        port: 80,
+        traffic_policy: Some(policy),
+        ..wire::Cluster::default()
+    };
+    let resource = format!("shop/{}", host(name));
+    let clusters = HostClusters::compile(
+        &resource,
+        wire::Clusters {
+            clusters: vec![cluster],
+            refusal: String::new(),
+        },
+    );
+    env.state
+        .update_clusters(vec![(resource.into(), clusters)], &[]);
 }

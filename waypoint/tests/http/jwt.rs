@@ -7,9 +7,10 @@ use l7_rules::settings::Settings;
 use proto::waypoint as wire;
 use rcgen::{KeyPair, PKCS_ECDSA_P256_SHA256};
 use serde_json::json;
+use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
 use wire::pattern::Kind;
 
-use crate::harness::{TestEnv, application, get};
+use crate::harness::{TestEnv, application, get, with_timeout};
 
 #[tokio::test]
 async fn claims_are_authorized_by_policies_and_forwarded_as_headers() {
@@ -150,4 +151,35 @@ async fn a_route_can_match_on_verified_claims() {
         assert_eq!(response.header("x-app"), app);
     }
     assert_eq!(env.get(vip, "/").await.header("x-app"), "everyone");
+}
+
+#[tokio::test]
+async fn a_request_without_a_required_token_gets_401() {
+    let mut env = TestEnv::new().await;
+    let vip = env.add_service("app", &[application("app").await]);
+    env.serve("app", wire::Protocol::Http1, vec![]);
+    let settings = Settings::compile(&wire::Waypoint {
+        token_rules: vec![wire::TokenRule {
+            required: true,
+            ..wire::TokenRule::default()
+        }],
+        ..wire::Waypoint::default()
+    });
+    env.state.update_settings(Some(settings.unwrap()));
+
+    let response = env.get(vip, "/who").await;
+
+    assert_eq!((response.status, &*response.body), (401, "Jwt is missing"));
+    assert_eq!(
+        response.header("www-authenticate"),
+        "Bearer realm=\"http://app.shop/who\""
+    );
+
+    env.serve("app", wire::Protocol::Tcp, vec![]);
+    let mut stream = env.connect(vip).await;
+    stream
+        .write_all(b"GET /who HTTP/1.0\r\n\r\n")
+        .await
+        .unwrap();
+    assert!(with_timeout(stream.read_u8()).await.is_err());
 }

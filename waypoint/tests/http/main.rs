@@ -36,6 +36,7 @@ mod resilience;
 mod retries;
 mod routes;
 mod sanitizing;
+mod small_frames;
 mod telemetry;
 mod tls;
 mod websocket;

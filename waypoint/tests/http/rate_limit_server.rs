@@ -135,6 +135,33 @@ async fn the_server_refuses_a_request_that_the_pod_would_allow() {
 }
 
 #[tokio::test]
+async fn the_overall_code_decides_without_statuses() {
+    for (code, fail_open, expected) in [
+        (Code::OverLimit, true, 429),
+        (Code::OverLimit, false, 429),
+        (Code::Ok, false, 200),
+    ] {
+        let response = RateLimitResponse {
+            overall_code: code.into(),
+            statuses: Vec::new(),
+        };
+        let scene = setup(
+            Some(response),
+            wire::RateLimitServer {
+                fail_open,
+                ..server()
+            },
+        )
+        .await;
+        let response = scene.env.get(scene.vip, "/a").await;
+        assert_eq!(
+            (response.status, response.header("x-ratelimit-limit")),
+            (expected, "2")
+        );
+    }
+}
+
+#[tokio::test]
 async fn a_request_that_the_server_has_not_counted_is_refused() {
     let other_name = wire::RateLimitServer {
         name: "other".into(),

@@ -20,13 +20,15 @@ use proto::waypoint::http_backend::Target;
 use proto::waypoint::load_balancer::{Choice, Simple};
 use proto::waypoint::{
     ConnectionLimits, Destination, HashCookie, HashKey, HttpBackend, HttpMatch, HttpRule,
-    LoadBalancer, Members, PathMatch, Protocol, Retry, TrafficPolicy,
+    LoadBalancer, Members, OutlierDetection, PathMatch, Protocol, Retry, TrafficPolicy,
 };
 use tokio::io::{AsyncReadExt as _, AsyncWriteExt as _};
-use tokio::net::TcpListener;
+use tokio::net::{TcpListener, TcpSocket};
 use tokio::sync::Semaphore;
 
-use crate::harness::{TestEnv, application, get, host, http_server, serve_http1, with_timeout};
+use crate::harness::{
+    LONG_TIMEOUT, TestEnv, application, get, host, http_server, serve_http1, with_timeout,
+};
 
 fn with_balancer(choice: Choice) -> Option<TrafficPolicy> {
     Some(TrafficPolicy {
@@ -71,6 +73,66 @@ async fn an_endpoint_that_returns_errors_is_ejected() {
     assert_eq!((requests.load(Ordering::SeqCst), good), (5, 35));
     env.wait_for_metric(&["culvert_endpoint_ejections_total 1"])
         .await;
+}
+
+/// Each endpoint is ejected after two errors.
+fn with_outlier_detection(min_health_percent: u32) -> Option<TrafficPolicy> {
+    Some(TrafficPolicy {
+        outlier_detection: Some(OutlierDetection {
+            consecutive_5xx: 2,
+            base_ejection: LONG_TIMEOUT.try_into().ok(),
+            max_percent: 100,
+            min_health_percent,
+            ..OutlierDetection::default()
+        }),
+        ..TrafficPolicy::default()
+    })
+}
+
+#[tokio::test]
+async fn the_circuit_opens_when_outlier_detection_has_ejected_all_endpoints() {
+    let failing = || {
+        http_server(|_| async {
+            Response::builder()
+                .status(500)
+                .body(Full::default())
+                .unwrap()
+        })
+    };
+    for (endpoints, min_health_percent, expected) in [(1, 0, 503), (2, 0, 503), (2, 50, 500)] {
+        let mut env = TestEnv::new().await;
+        let vip = env.add_service("app", &[failing().await, failing().await][..endpoints]);
+        env.serve_with_policy(
+            "app",
+            Protocol::Http1,
+            vec![],
+            with_outlier_detection(min_health_percent),
+        );
+        for _ in 0..2 * endpoints {
+            assert_eq!(env.get(vip, "/").await.status, 500);
+        }
+        assert_eq!(
+            env.get(vip, "/").await.status,
+            expected,
+            "{endpoints} {min_health_percent}"
+        );
+    }
+}
+
+#[tokio::test]
+async fn connect_failures_open_the_circuit_too() {
+    // Bound, but not listening.
+    let closed = TcpSocket::new_v4().unwrap();
+    closed.bind(([127, 0, 0, 2], 0).into()).unwrap();
+    let mut env = TestEnv::new().await;
+    let vip = env.add_service("app", &[closed.local_addr().unwrap()]);
+    env.serve_with_policy("app", Protocol::Tcp, vec![], with_outlier_detection(0));
+
+    for is_open in [false, false, true] {
+        assert!(env.try_connect(vip).await.is_err());
+        let reason = env.failures().pop().unwrap().reason;
+        assert_eq!(reason.contains("ejected"), is_open, "{reason}");
+    }
 }
 
 /// Starts an application that waits for a permit before each response. Counts requests.

@@ -44,6 +44,14 @@ open_enum! {
 }
 
 open_enum! {
+    /// Whether a request must have a JWT rule's token.
+    JwtPresence {
+        Optional = "OPTIONAL",
+        Required = "REQUIRED",
+    }
+}
+
+open_enum! {
     /// When a plugin runs.
     PluginPhase {
         Unspecified = "UNSPECIFIED_PHASE",
@@ -230,6 +238,8 @@ pub struct JwtRule {
     pub output_payload_to_header: Option<String>,
     pub output_claim_to_headers: Vec<ClaimToHeader>,
     pub space_delimited_claims: Vec<String>,
+    /// OPTIONAL when absent.
+    pub presence: Option<JwtPresence>,
     pub timeout: Option<String>,
     #[serde(flatten)]
     pub unknown_fields: UnknownFields,

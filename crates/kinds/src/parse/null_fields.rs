@@ -52,6 +52,7 @@ pub(crate) fn paths(kind: Kind) -> impl Iterator<Item = &'static str> {
             ".jwtRules",
             ".jwtRules[].issuer",
             ".jwtRules[].audiences",
+            ".jwtRules[].presence",
             ".jwtRules[].fromHeaders",
             ".jwtRules[].fromParams",
             ".jwtRules[].fromCookies",

@@ -11,7 +11,7 @@ use crate::failure::Failure;
 
 /// Counts the messages in one direction.
 #[derive(Debug, Default)]
-pub struct MessageCounter {
+pub(crate) struct MessageCounter {
     count: u64,
     /// The prefix of the next message, of which `prefix_len` bytes have arrived.
     prefix: [u8; PREFIX_LEN],
@@ -24,12 +24,12 @@ const PREFIX_LEN: usize = 5;
 
 impl MessageCounter {
     /// The number of messages whose prefix is complete.
-    pub fn count(&self) -> u64 {
+    pub(crate) fn count(&self) -> u64 {
         self.count
     }
 
     /// Consumes the next chunk of the body.
-    pub fn feed(&mut self, mut chunk: &[u8]) {
+    pub(crate) fn feed(&mut self, mut chunk: &[u8]) {
         while !chunk.is_empty() {
             let skipped = usize::try_from(self.remaining)
                 .map_or(chunk.len(), |remaining| remaining.min(chunk.len()));
@@ -51,7 +51,7 @@ impl MessageCounter {
 
 /// Counters of a request body. The body updates them, and the request's record reads them.
 #[derive(Debug, Default)]
-pub struct RequestBodyStats {
+pub(crate) struct RequestBodyStats {
     bytes: AtomicU64,
     messages: AtomicU64,
     is_grpc: bool,
@@ -60,7 +60,7 @@ pub struct RequestBodyStats {
 
 impl RequestBodyStats {
     /// Messages are counted only if `is_grpc` is set.
-    pub fn new(is_grpc: bool) -> Self {
+    pub(crate) fn new(is_grpc: bool) -> Self {
         Self {
             is_grpc,
             ..Self::default()
@@ -68,12 +68,12 @@ impl RequestBodyStats {
     }
 
     /// Adds bytes that were counted elsewhere.
-    pub fn add(&self, bytes: u64) {
+    pub(crate) fn add(&self, bytes: u64) {
         self.bytes.fetch_add(bytes, Ordering::Relaxed);
     }
 
     /// Counts the next chunk of the body.
-    pub fn feed(&self, chunk: &[u8], messages: &mut MessageCounter) {
+    pub(crate) fn feed(&self, chunk: &[u8], messages: &mut MessageCounter) {
         self.add(chunk.len() as u64);
         if self.is_grpc {
             messages.feed(chunk);
@@ -87,17 +87,17 @@ impl RequestBodyStats {
     }
 
     /// Why reading the client's body failed, if it did. A subsequent upstream failure is then not the endpoint's fault.
-    pub fn failure(&self) -> Option<Failure> {
+    pub(crate) fn failure(&self) -> Option<Failure> {
         self.failure.get().map(|failure| Failure::clone(failure))
     }
 
     /// Body bytes received so far.
-    pub fn bytes(&self) -> u64 {
+    pub(crate) fn bytes(&self) -> u64 {
         self.bytes.load(Ordering::Relaxed)
     }
 
     /// Messages received so far.
-    pub fn messages(&self) -> u64 {
+    pub(crate) fn messages(&self) -> u64 {
         self.messages.load(Ordering::Relaxed)
     }
 }

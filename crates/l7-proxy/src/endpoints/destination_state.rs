@@ -194,7 +194,8 @@ impl DestinationState {
             loads: &endpoints.loads,
             slow_start: policy.slow_start,
             min_health_percent: policy.outliers.min_health_percent,
-            fails_if_all_ejected: policy.outliers.probation,
+            fails_if_all_ejected: policy.has_outlier_detection
+                && policy.outliers.min_health_percent == 0,
             subset: subset.map(|subset| &**subset),
             locality: policy.locality.as_ref(),
         };

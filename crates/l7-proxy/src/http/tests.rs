@@ -1,7 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 
 use http::{Request, Response};
-use hyper::body::Incoming;
 use tokio::io::{AsyncReadExt as _, DuplexStream, duplex};
 use tokio::sync::watch;
 use tokio::time::timeout;
@@ -29,11 +28,11 @@ fn setup() -> Fixture {
         Arc::clone(&slot),
     ));
     let service_state = Arc::clone(&state);
-    let service = service_fn(move |request: Request<Incoming>| {
+    let service = service_fn(move |request: Request<hyper::body::Incoming>| {
         service_state.pop_result().unwrap();
         let (in_flight, mut allowed) = (service_state.begin_request(), allowed.clone());
         async move {
-            assert!(body::discard(request.into_body()).await);
+            assert!(body::discard(Incoming::Left(request.into_body())).await);
             let _ = allowed.wait_for(|allowed| *allowed).await;
             let body = ResponseBody::detached(body::text("hi"));
             Ok::<_, Infallible>(Response::new(TrackedBody {

@@ -121,6 +121,7 @@ impl CrossNamespaceBackend {
             routed: OnceLock::new(),
             endpoint: OnceLock::new(),
             flow: OnceLock::new(),
+            opaque: OnceLock::new(),
             protocol: network_policy::Protocol::Tcp,
         };
         let caller = config.is_none().then(|| Caller {
@@ -128,8 +129,8 @@ impl CrossNamespaceBackend {
             ip: connection.source_ip,
         });
         let needs_http = match to.protocol {
-            Protocol::Tcp | Protocol::Tls => false,
-            Protocol::Detect => policies.checks_requests(to.port),
+            Protocol::Tcp | Protocol::Tls => policies.guards_requests(&attrs),
+            Protocol::Detect => policies.checks_requests(&attrs),
             Protocol::Http1 | Protocol::Http2 | Protocol::Grpc | Protocol::WebSocket => {
                 has_waypoint
             }

@@ -114,6 +114,7 @@ mod tests {
         let tracker = Arc::<ConnectionTracker>::default();
         let attrs = |port| ConnectionAttrs {
             flow: Default::default(),
+            opaque: Default::default(),
             protocol: network_policy::Protocol::Tcp,
             source_ip: [10, 0, 0, 1].into(),
             identity: Some("spiffe://cluster.local/ns/a/sa/b".parse().unwrap()),

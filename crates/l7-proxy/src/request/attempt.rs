@@ -6,15 +6,14 @@ use std::borrow::Cow;
 use std::net::SocketAddr;
 use std::ops::Range;
 use std::sync::Arc;
-use std::time::{Duration, Instant};
+use std::time::Instant;
 
 use futures_util::future::{Either, select};
 use http::{Request, Response};
-use hyper::body::{Body as _, Incoming};
+use hyper::body::Body as _;
 use l7_rules::detect::HttpVersion;
 use l7_rules::route::Protocol;
 use l7_rules::route::session::SessionPin;
-use l7_rules::traffic::TrafficPolicy;
 use l7_rules::traffic::circuit_breaker::BreakerResource;
 use l7_rules::traffic::outlier::OutlierDetector;
 use l7_rules::traffic::retry::{
@@ -32,20 +31,18 @@ use super::reply::LocalReply;
 use super::target::UpstreamTarget;
 use super::trailers::{TrailerReader, awaits_status, outlier_outcome};
 use super::upgrade::UpgradeRequest;
-use crate::body::RequestBody;
 use crate::body::timer::{AttemptTimer, UploadProgress};
+use crate::body::{Incoming, RequestBody};
 use crate::connect;
 use crate::downstream::DownstreamPeer;
 use crate::endpoints::{
-    ClientTarget, DestinationState, EndpointGuard, PickInput, PickedEndpoint, ResolvedEndpoint,
-    UpstreamTransport,
+    ClientTarget, EndpointGuard, PickInput, PickedEndpoint, ResolvedEndpoint, UpstreamTransport,
 };
-use crate::failover;
+use crate::failover::{self, record_outcome};
 use crate::failure::{Failure, Flag};
 use crate::policy::inbound::{self, InboundCaller};
 use crate::policy::request_rules::{Credentials, EndpointRules};
 use crate::proxy::Proxy;
-use crate::telemetry::Recorder;
 use crate::telemetry::request_record::RequestRecord;
 use crate::upstream::pool::{Lease, SendError};
 
@@ -508,9 +505,9 @@ impl Forwarder<'_> {
                             outcome: None,
                         });
                     }
-                    let SendError { error, request } = *send_error;
-                    let unsent = request.map(|request| payload.put_back(request.into_body()));
-                    let processed = unsent.is_none() && !was_refused(&error);
+                    let processed = send_error.may_be_processed();
+                    let SendError { error, unsent } = *send_error;
+                    let unsent = unsent.map(|body| payload.put_back(body));
                     if unsent.is_some() && reused {
                         continue;
                     }
@@ -656,41 +653,4 @@ fn last_endpoint(tried: &[Endpoint]) -> Endpoint {
         .last()
         .cloned()
         .expect("broken invariant: a response implies an attempt")
-}
-
-/// Reports an outcome to load balancing and outlier detection, which may eject the endpoint.
-fn record_outcome(
-    recorder: &Recorder,
-    (dest_state, policy): (&DestinationState, &TrafficPolicy),
-    endpoint: &Endpoint,
-    outcome: AttemptOutcome,
-    latency: Duration,
-    now: Instant,
-) {
-    if let Some(ejected_for) = dest_state.record_outcome(policy, endpoint, outcome, latency, now) {
-        let Endpoint { workload, port } = endpoint;
-        tracing::warn!(endpoint = %workload, port, ?ejected_for, "endpoint ejected by outlier detection");
-        recorder.count_ejection();
-    }
-}
-
-/// Whether the endpoint is known not to have processed the request.
-fn was_refused(error: &hyper::Error) -> bool {
-    if error.is_canceled() {
-        return true;
-    }
-    let mut source = std::error::Error::source(error);
-    while let Some(cause) = source {
-        if let Some(cause) = cause.downcast_ref::<h2::Error>() {
-            // After a graceful GOAWAY, only the streams that the endpoint has not processed fail with this error.
-            let is_remote_goaway = cause.is_go_away() && cause.is_remote();
-            return match cause.reason() {
-                Some(h2::Reason::REFUSED_STREAM) => true,
-                Some(h2::Reason::NO_ERROR) => is_remote_goaway,
-                _ => false,
-            };
-        }
-        source = cause.source();
-    }
-    false
 }

@@ -2,12 +2,11 @@
 //! Sends a request that the waypoint originates (a mirror, an ext_authz check or a plugin's callout), without the retry policy.
 
 use http::{Request, Response};
-use hyper::body::Incoming;
 use l7_rules::detect::HttpVersion;
 use l7_rules::traffic::circuit_breaker::BreakerResource;
 
 use super::attempt::Forwarder;
-use crate::body::AnyBody;
+use crate::body::{AnyBody, Incoming};
 use crate::endpoints::{BreakerPermit, EndpointGuard};
 use crate::failover;
 use crate::failure::Failure;
@@ -76,10 +75,10 @@ impl Forwarder<'_> {
                     return Ok((response, guard));
                 }
                 Err(failed) => {
-                    match failed.request {
+                    match failed.unsent {
                         // A pooled connection closed before the request was sent, which does not count as an attempt.
                         Some(unsent) if reused => {
-                            body = unsent.into_body();
+                            body = unsent;
                             tried.pop();
                         }
                         _ => {

@@ -5,7 +5,6 @@ use http::Request;
 use parking_lot::Mutex;
 
 use crate::body;
-use crate::body::joined::Joined;
 use crate::body::replay::Replay;
 use crate::body::{AnyBody, RequestBody};
 
@@ -43,10 +42,7 @@ impl RetryBody {
                 }
             });
         }
-        let body = match request.version() {
-            http::Version::HTTP_2 => body::streamed(Joined::new(body)),
-            _ => body::streamed(body),
-        };
+        let body = body::streamed(body);
         let (replay, body) = match replay_limit {
             Some(limit) => {
                 let (replay, body) = Replay::new(body, limit);

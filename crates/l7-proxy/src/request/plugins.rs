@@ -12,7 +12,7 @@ use http::header::{self, HeaderMap, HeaderValue};
 use http::request::Parts;
 use http::uri::PathAndQuery;
 use http::{Method, Response, StatusCode};
-use hyper::body::{Body, Incoming};
+use hyper::body::Body;
 use l7_rules::gateway::headers::FORWARDED_PROTO;
 use l7_rules::plugin::{PluginKind, PluginRef};
 use l7_rules::validate::path::Normalization;
@@ -25,7 +25,7 @@ use super::reply::LocalReply;
 use super::response_body::ResponseBody;
 use super::uri::{NormalizedUri, normalize_uri};
 use super::{Forwarded, RequestContext, routing};
-use crate::body::{self, AnyBody};
+use crate::body::{self, AnyBody, Incoming};
 use crate::downstream::DownstreamConnection;
 use crate::failure::{Failure, PluginFault};
 use crate::plugin::runtime::{

@@ -108,7 +108,7 @@ impl RequestContext<'_> {
         request: &mut ClientRequest,
     ) -> Result<UpstreamTarget, LocalReply> {
         let backend = self.backend(to).map_err(Failure::Denied)?;
-        self.record.hide_from_taps(backend.policies.token_names());
+        self.record.hide_tokens(backend.policies.token_names());
         let connection = self.downstream.tracked.attrs();
         let is_same_port =
             backend.attrs.service == connection.service && to.port == connection.destination.port();
@@ -160,7 +160,8 @@ impl RequestContext<'_> {
             return Err(backend.denial(Denial::other(reason)));
         }
         let mut head = rewritten.head_for(&backend, self);
-        let jwt = policies.authenticate(&mut head, now().0.into());
+        let outdated = &self.downstream.proxy.state.outdated_keys;
+        let jwt = policies.authenticate(&mut head, now().0.into(), outdated);
         let jwt = jwt.map_err(|reason| backend.denial(Denial::other(reason)))?;
         let access = policies.http_context(attrs, rewritten.uri.request_attrs(&head, jwt.as_ref()));
         if let Some(custom) = policies

@@ -176,7 +176,13 @@ impl LocalReply {
     /// The response to an invalid JWT, with the reason in the body. `realm` is the requested URL.
     pub(crate) fn unauthorized(error: JwtError, realm: &str) -> Self {
         let mut headers = HeaderMap::new();
-        let challenge = format!("Bearer realm=\"{realm}\", error=\"invalid_token\"");
+        // RFC 6750 §3.1: no error code if the request has no token.
+        let code = if error == JwtError::Missing {
+            ""
+        } else {
+            ", error=\"invalid_token\""
+        };
+        let challenge = format!("Bearer realm=\"{realm}\"{code}");
         if let Ok(challenge) = HeaderValue::from_bytes(challenge.as_bytes()) {
             headers.insert(header::WWW_AUTHENTICATE, challenge);
         }

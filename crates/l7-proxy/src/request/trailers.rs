@@ -9,16 +9,16 @@ use bytes::Bytes;
 use futures_util::FutureExt as _;
 use http::{HeaderMap, Response, header};
 use http_body_util::BodyExt as _;
-use hyper::body::{Body, Frame, Incoming};
+use hyper::body::{Body, Frame};
 use l7_rules::traffic::retry::AttemptOutcome;
 
 use crate::body::timer::AttemptTimer;
-use crate::body::{AnyBody, PollFrame, streamed};
+use crate::body::{AnyBody, Error, Incoming, PollFrame, streamed};
 
 /// What is known of a response's body before the client gets it.
 #[derive(Default)]
 pub(super) struct TrailerReader {
-    read_ahead: VecDeque<Result<Frame<Bytes>, hyper::Error>>,
+    read_ahead: VecDeque<Result<Frame<Bytes>, Error>>,
     /// Gets the outcome that the trailers report.
     pub(super) on_end: Option<Box<dyn FnOnce(AttemptOutcome) + Send + Sync>>,
 }
@@ -89,9 +89,9 @@ impl TrailerReader {
 
 impl Body for ObservedBody {
     type Data = Bytes;
-    type Error = hyper::Error;
+    type Error = Error;
 
-    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> PollFrame<hyper::Error> {
+    fn poll_frame(mut self: Pin<&mut Self>, cx: &mut Context<'_>) -> PollFrame {
         let frame = match self.reader.read_ahead.pop_front() {
             Some(frame) => Some(frame),
             None => ready!(Pin::new(&mut self.rest).poll_frame(cx)),

@@ -4,25 +4,28 @@
 //! HTTP/1.1 uses `Upgrade` and 101. HTTP/2 uses extended CONNECT and 200 (RFC 8441), here for WebSockets only. Each
 //! side may use either version, and the handshake is translated. Routes always see the HTTP/1.1 form, a GET.
 
+use std::io;
 use std::sync::Arc;
 
 use aws_lc_rs::digest::{SHA1_FOR_LEGACY_USE_ONLY, digest};
 use base64::Engine as _;
 use base64::engine::general_purpose::STANDARD as BASE64;
+use h2::ext::Protocol;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
 use http::request::Parts;
 use http::{Method, Request, StatusCode};
-use hyper::ext::Protocol;
-use hyper::upgrade::OnUpgrade;
+use hyper::upgrade::Upgraded;
 use hyper_util::rt::TokioIo;
 use l7_rules::detect::HttpVersion;
 use l7_rules::validate;
 use l7_rules::validate::InvalidRequest;
 use tokio::io::copy_bidirectional;
+use tokio_util::either::Either;
 
 use super::recheck::{self, UpgradeHandshake};
 use crate::downstream::DownstreamConnection;
 use crate::failure::Failure;
+use crate::http2::{OnTunnel, Tunnel};
 #[cfg(feature = "wasm")]
 use crate::plugin::runtime::Chain;
 use crate::telemetry::request_record::RequestRecord;
@@ -192,6 +195,28 @@ fn websocket_accept(key: &[u8]) -> String {
     BASE64.encode(digest)
 }
 
+/// Yields one side's byte stream once the upgrade is accepted.
+pub(super) enum OnUpgrade {
+    Http1(hyper::upgrade::OnUpgrade),
+    Http2(OnTunnel),
+}
+
+impl OnUpgrade {
+    pub(super) fn take(extensions: &mut http::Extensions) -> Option<Self> {
+        let http1 = extensions.remove().map(Self::Http1);
+        http1.or_else(|| extensions.remove().map(Self::Http2))
+    }
+
+    async fn stream(self) -> io::Result<Either<TokioIo<Upgraded>, Tunnel>> {
+        Ok(match self {
+            Self::Http1(upgrade) => {
+                Either::Left(TokioIo::new(upgrade.await.map_err(io::Error::other)?))
+            }
+            Self::Http2(tunnel) => Either::Right(tunnel.accepted().await?),
+        })
+    }
+}
+
 pub(super) struct UpgradedStreams {
     pub(super) client: OnUpgrade,
     pub(super) endpoint: OnUpgrade,
@@ -215,9 +240,9 @@ impl UpgradedStreams {
                 lease.upgrade();
             }
             let relay = async {
-                let (client, endpoint) = tokio::try_join!(self.client, self.endpoint)
-                    .map_err(Failure::upstream_reset)?;
-                let (mut client, mut endpoint) = (TokioIo::new(client), TokioIo::new(endpoint));
+                let (mut client, mut endpoint) =
+                    tokio::try_join!(self.client.stream(), self.endpoint.stream())
+                        .map_err(Failure::upstream_reset)?;
                 #[cfg(feature = "wasm")]
                 if let Some(chain) = &self.plugins {
                     return Box::pin(super::plugins::relay(chain, client, endpoint)).await;

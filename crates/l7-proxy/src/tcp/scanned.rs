@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
-//! TCP relay for a port without a declared protocol, when it starts before the client's first line is complete, or follows
-//! a cross-namespace route. If that line becomes an HTTP request, the connection is reset before the endpoint has all of it.
+//! TCP relay that must not carry HTTP: on a port whose requests need a token or an authorizer, or on one without a declared
+//! protocol, when it starts before the client's first line is complete or follows a cross-namespace route. If that line
+//! becomes an HTTP request, the connection is reset before the endpoint has all of it.
 
 use std::io;
 use std::pin::Pin;
@@ -15,8 +16,7 @@ use crate::downstream::Transport;
 use crate::failure::Failure;
 use crate::upstream::UpstreamStream;
 
-const DENIAL: &str =
-    "an HTTP request began on a connection that is relayed as TCP; declare the port's protocol";
+pub(super) const DENIAL: &str = "an HTTP request began on a connection that is relayed as TCP; declare the port's protocol as HTTP";
 
 /// Relays until both directions have ended or `stop` fires. Any error resets both sides.
 pub(super) async fn relay<T: Transport>(

@@ -4,12 +4,12 @@
 use rand::SeedableRng as _;
 use rand::rngs::SmallRng;
 
-use super::{SniUse, routing, sni_use};
+use super::{SniUse, declared_payload, routing, scanned, sni_use};
 use crate::connect::{self, Pick};
 use crate::downstream::DownstreamConnection;
-use crate::failure::Failure;
+use crate::failure::{Denial, Failure};
 use crate::policy::inbound::{self, InboundCaller};
-use crate::policy::{EffectivePolicies, listener_policies};
+use crate::policy::{EffectivePolicies, Payload, listener_policies};
 use crate::simulation::{Simulation, call_to};
 
 pub(crate) async fn simulate(
@@ -19,8 +19,10 @@ pub(crate) async fn simulate(
     let DownstreamConnection { proxy, peer, .. } = downstream;
     let attrs = downstream.tracked.attrs();
     let mut server_name = None;
-    if sni_use(downstream)? != SniUse::Unused {
-        if simulation.payload.protocol == Some(admin_api::explain::Protocol::Http) {
+    let sni_use = sni_use(downstream)?;
+    let is_http = simulation.payload.protocol == Some(admin_api::explain::Protocol::Http);
+    if sni_use != SniUse::Unused {
+        if is_http {
             return Err(Failure::ClientTls("the port needs TLS".into()));
         }
         server_name = attrs
@@ -28,7 +30,15 @@ pub(crate) async fn simulate(
             .get_or_init(|| simulation.payload.server_name().map(Into::into))
             .as_deref();
     }
-    authorize(downstream, simulation)?;
+    authorize(
+        downstream,
+        simulation,
+        declared_payload(downstream, sni_use),
+    )?;
+    if is_http && attrs.payload() == Some(Payload::Scanned) {
+        return Err(Failure::Denied(Denial::other(scanned::DENIAL)));
+    }
+    crate::request::ask_authorizers(downstream).await?;
 
     let route = |seed| {
         routing::route(downstream, server_name, &mut SmallRng::seed_from_u64(seed))
@@ -72,6 +82,7 @@ pub(crate) async fn simulate(
 pub(crate) fn authorize(
     downstream: &DownstreamConnection,
     simulation: &Simulation,
+    payload: Payload,
 ) -> Result<(), Failure> {
     let attrs = downstream.tracked.attrs();
     let xds = downstream.proxy.state.read();
@@ -83,6 +94,6 @@ pub(crate) fn authorize(
     }
     drop(xds);
 
-    super::authorize(downstream)?.describe(&mut simulation.trace().decision);
+    super::authorize(downstream, payload)?.describe(&mut simulation.trace().decision);
     Ok(())
 }

@@ -9,6 +9,7 @@ mod summary;
 mod tap_capture;
 mod telemetry_api;
 
+use std::borrow::Cow;
 use std::hash::{Hash, Hasher};
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
@@ -17,7 +18,7 @@ use std::time::{Duration, Instant};
 use admin_api::cause::{Cause, Code};
 use bytes::Bytes;
 use hbone::wire::DisplayAddr;
-use http::{HeaderMap, HeaderName, StatusCode, header, request};
+use http::{HeaderMap, HeaderName, HeaderValue, StatusCode, header, request};
 use hyper::body::Frame;
 use l7_rules::attributes::{Progress, UpstreamSocket};
 use l7_rules::route::Arrival;
@@ -36,6 +37,7 @@ use crate::body::grpc_messages::{MessageCounter, RequestBodyStats};
 use crate::endpoints::{BreakerPermit, EndpointGuard, ResolvedEndpoint};
 use crate::failure::{Failure, Flag};
 use crate::labels::{ConnectionSecurity, MetricLabels, Reporter, peer_attributes};
+use crate::telemetry::credentials::{Credentials, without_user};
 use crate::telemetry::{BackendFailure, ConnectionInfo, DecisionLog, Recorder};
 
 /// Label sets whose metric handles are cached per worker.
@@ -287,7 +289,11 @@ pub(crate) struct RequestRecord {
     /// The labels, and the outcome as far as it is known.
     key: RequestMetricKey,
     method: http::Method,
+    /// With the query.
     path: Box<str>,
+    credentials: Credentials,
+    /// Whether `credentials` has the names of the request's JWT rules, if they matter.
+    knows_tokens: bool,
     version: http::Version,
     authority: Box<str>,
     request_id: Option<Box<str>>,
@@ -353,10 +359,17 @@ impl RequestRecord {
             },
             method: head.method.clone(),
             path: path.map_or("", |path| path.as_str()).into(),
+            credentials: Credentials::default(),
+            knows_tokens: false,
             version: head.version,
             authority: head.uri.authority().map_or_else(
-                || text(&header::HOST).unwrap_or_default(),
-                |authority| authority.as_str().into(),
+                || {
+                    head.headers
+                        .get(header::HOST)
+                        .and_then(host_text)
+                        .unwrap_or_default()
+                },
+                |authority| without_user(authority.as_str()).into(),
             ),
             request_id: text(&REQUEST_ID),
             user_agent: text(&header::USER_AGENT),
@@ -406,6 +419,29 @@ impl RequestRecord {
     /// The counters of the request body received so far.
     pub(crate) fn received(&self) -> &Arc<RequestBodyStats> {
         &self.received
+    }
+
+    /// Hides the headers and query parameters with these names. Call it after the taps and the telemetry are set.
+    pub(crate) fn hide_tokens<'n>(&mut self, names: impl Iterator<Item = &'n str>) {
+        self.knows_tokens = true;
+        if self.tap.is_some() || self.telemetry.is_some() || self.path.contains(['=', '%']) {
+            self.credentials.add(names);
+        }
+    }
+
+    /// Changes what logs, spans, metrics and taps will read.
+    fn hide_credentials(&mut self) {
+        if !self.knows_tokens
+            && let Some((path, _)) = self.path.split_once('?')
+        {
+            self.path = format!("{path}?[hidden]").into();
+        }
+        if let Cow::Owned(shown) = self.credentials.hide_in_uri(&self.path) {
+            self.path = shown.into();
+        }
+        if let Some(telemetry) = &mut self.telemetry {
+            telemetry.hide(&self.credentials);
+        }
     }
 
     pub(crate) fn set_route(&mut self, rule: Arc<str>) {
@@ -554,6 +590,7 @@ impl RequestRecord {
         // Plugins go first, because they may set values for metrics and logs.
         #[cfg(feature = "wasm")]
         self.notify_observer(flag, error.as_deref(), duration);
+        self.hide_credentials();
         self.key.flag = flag.as_str();
         self.key.overrides = self.metric_overrides(flag, error.as_deref(), duration);
         let handles = self.recorder.requests.handles(self.worker, &self.key);
@@ -633,11 +670,17 @@ impl Drop for RequestRecord {
     }
 }
 
-/// A header value, truncated for logging.
+/// Header values are truncated to this length for logging.
+const MAX_HEADER_BYTES: usize = 1024;
+
 fn header_text(headers: &HeaderMap, name: &HeaderName) -> Option<Box<str>> {
-    const MAX_LEN: usize = 1024;
     let text = headers.get(name)?.to_str().ok()?;
-    Some(text.get(..MAX_LEN).unwrap_or(text).into())
+    Some(text.get(..MAX_HEADER_BYTES).unwrap_or(text).into())
+}
+
+fn host_text(host: &HeaderValue) -> Option<Box<str>> {
+    let text = without_user(host.to_str().ok()?);
+    Some(text.get(..MAX_HEADER_BYTES).unwrap_or(text).into())
 }
 
 /// The gRPC status as a label of bounded cardinality: an invalid value becomes `UNKNOWN`, as in gRPC clients.

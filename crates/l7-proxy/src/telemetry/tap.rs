@@ -1,8 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Request tap: the events and filters of `/debug/requests`, which streams completed requests.
 
-pub(super) mod credentials;
-
 use std::collections::BTreeMap;
 use std::time::Duration;
 

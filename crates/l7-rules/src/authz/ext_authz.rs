@@ -191,6 +191,15 @@ impl ExtAuthzConfig {
         }
     }
 
+    /// Encodes the check of a TCP connection, which only gRPC can describe.
+    pub fn encode_connection(
+        &self,
+        source: CheckPeer<'_>,
+        destination: CheckPeer<'_>,
+    ) -> CheckCall {
+        grpc::encode_connection(self, source, destination)
+    }
+
     /// Decodes the authorizer's response.
     ///
     /// # Errors

@@ -7,6 +7,7 @@
 //! ```text
 //! each rule: its locations ─► JWTs ─► format, issuer, validity period, audience, key, signature ─► claims
 //! all rules: one valid JWT passes ─ no JWT passes, without claims ─ else 401
+//! with a required rule: each such rule has a valid JWT, and no JWT is invalid ─ else 401
 //! ```
 //!
 //! The headers that rules write for the upstream are removed first, so that clients cannot spoof them.
@@ -53,6 +54,7 @@ pub struct JwtRule {
     /// When a control plane read the keys from that source. The epoch if it has not.
     keys_read_at: SystemTime,
     locations: JwtLocations,
+    is_required: bool,
     /// Whether the JWT is forwarded upstream.
     forward: bool,
     payload_header: Option<HeaderName>,
@@ -110,6 +112,7 @@ impl JwtRule {
             // A time in the future would keep these keys past their revocation.
             keys_read_at: UNIX_EPOCH + Duration::from_millis(rule.keys_read_at).min(now),
             locations: JwtLocations::compile(rule, |name| header("headers", name))?,
+            is_required: rule.required,
             forward: rule.forward,
             payload_header: payload
                 .map(|name| header("payload_header", name))
@@ -146,6 +149,11 @@ impl JwtRule {
         self.locations.names()
     }
 
+    /// Whether each request must have one of its tokens.
+    pub fn is_required(&self) -> bool {
+        self.is_required
+    }
+
     /// Whether it has no usable key, so that no JWT can be verified.
     pub fn is_keyless(&self) -> bool {
         self.keys.is_err()
@@ -168,14 +176,23 @@ pub fn keep_keys(rules: &mut [JwtRule], previous: &[JwtRule]) {
     }
 }
 
-/// Verifies the JWTs of a request and edits its headers as the rules specify. `now` is in seconds since the epoch.
+/// A rule that has not accepted the JWTs at its locations.
+struct RuleFailure<'r> {
+    rule: &'r JwtRule,
+    tokens: Vec<ExtractedJwt>,
+    error: JwtError,
+}
+
+/// Verifies the JWTs of a request and edits its headers as the rules specify. `now` is in seconds since the epoch. For a
+/// rejected request, `on_outdated_keys` gets the source of each fetched JWKS that lacks the key of a JWT.
 ///
 /// # Errors
-/// If the request has JWTs but no rule accepts them, or they are too many or too costly to verify.
+/// If the request has JWTs but no rule accepts them, a required one is missing, or they are too many or too costly to verify.
 pub fn authenticate<'r>(
     rules: impl Iterator<Item = &'r JwtRule> + Clone,
     head: &mut request::Parts,
     now: i64,
+    mut on_outdated_keys: impl FnMut(&str),
 ) -> Result<Option<VerifiedJwt>, JwtError> {
     for name in rules.clone().flat_map(JwtRule::output_headers) {
         validate::remove_header(&mut head.headers, name);
@@ -184,10 +201,10 @@ pub fn authenticate<'r>(
         return Ok(None);
     }
     let mut verified = None;
-    let mut failure: Option<JwtError> = None;
+    let mut failures = Vec::new();
     let mut valid = Vec::new();
     let mut budget = Budget::default();
-    for rule in rules {
+    for rule in rules.clone() {
         budget.charge(
             rule.locations
                 .searched_bytes(&head.headers, head.uri.query()),
@@ -200,24 +217,46 @@ pub fn authenticate<'r>(
             .iter()
             .map(|jwt| Ok((jwt, verify::verify(&jwt.token, rule, now, &mut budget)?)))
             .collect();
-        match result {
+        let error = match result {
+            Ok(tokens) if tokens.is_empty() && rule.is_required => JwtError::Missing,
             Ok(tokens) => {
                 let edits = tokens
                     .into_iter()
                     .map(|(jwt, claims)| (rule, jwt.clone(), claims));
                 valid.extend(edits);
+                continue;
             }
             Err(JwtError::TooCostly) => return Err(JwtError::TooCostly),
-            // Prefer a specific error to "issuer is not configured".
-            Err(error) if failure.is_none_or(|previous| previous == JwtError::Issuer) => {
-                failure = Some(error)
-            }
-            Err(_) => {}
+            Err(error) => error,
+        };
+        failures.push(RuleFailure {
+            rule,
+            tokens: candidates,
+            error,
+        });
+    }
+
+    // Rules may share a location, so an optional rule does not fail a JWT that another has verified.
+    let is_strict = rules.clone().any(JwtRule::is_required);
+    let is_valid = |jwt: &ExtractedJwt| valid.iter().any(|(_, other, _)| other.token == jwt.token);
+    failures.retain(|failure| {
+        valid.is_empty()
+            || failure.rule.is_required
+            || is_strict && !failure.tokens.iter().all(is_valid)
+    });
+    for RuleFailure { rule, error, .. } in &failures {
+        if matches!(error, JwtError::NoMatchingKey | JwtError::Signature)
+            && !rule.keys_source.is_empty()
+        {
+            on_outdated_keys(&rule.keys_source);
         }
     }
-    if let (true, Some(error)) = (valid.is_empty(), failure) {
+    // Prefer a specific error to "issuer is not configured".
+    let errors = failures.iter().map(|failure| failure.error);
+    if let Some(error) = errors.min_by_key(|error| *error == JwtError::Issuer) {
         return Err(error);
     }
+
     let mut consumed = HeaderMap::new();
     for (rule, jwt, claims) in valid {
         if let Some(name) = jwt.header.as_ref().filter(|_| !rule.forward) {

@@ -226,6 +226,18 @@ impl Policy {
 }
 
 impl Rule {
+    /// Whether it matches by its conditions on the connection alone.
+    fn matches_without_http(&self, access: &AccessContext<'_>) -> bool {
+        let matches =
+            |condition: &Condition| !condition.uses_http() && condition.matches(access, None);
+        let mut clauses = self.clauses.iter();
+        clauses.all(|clause| {
+            clause
+                .iter()
+                .any(|conditions| conditions.iter().all(matches))
+        })
+    }
+
     fn compile(rule: &wire::PolicyRule, action: Action) -> Result<Self, String> {
         let matching = |matching: &wire::PolicyMatch| {
             let conditions = matching.conditions.iter();

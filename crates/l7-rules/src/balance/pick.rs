@@ -7,7 +7,7 @@
 //!                                                     (per the traffic policy, else the service)
 //! ```
 //!
-//! If all eligible endpoints are ejected, all are used, because none is known to be better.
+//! If the default outlier detection has ejected all eligible endpoints, all are used, because none is known to be better.
 
 use std::collections::BTreeSet;
 use std::sync::{Arc, LazyLock};
@@ -64,7 +64,7 @@ pub struct BalancerView<'a> {
     pub slow_start: SlowStart,
     /// Panic threshold: if a lower percentage of endpoints is healthy, all are used.
     pub min_health_percent: u32,
-    /// Otherwise all endpoints are used in that case.
+    /// Whether the circuit opens when outlier detection has ejected every endpoint. Otherwise all are used.
     pub fails_if_all_ejected: bool,
     /// The subset's workload uids; `None` means all endpoints.
     pub subset: Option<&'a BTreeSet<String>>,

@@ -123,10 +123,13 @@ impl RateLimitServer {
         provider::grpc_call(&self.service, METHOD, &request)
     }
 
+    /// The result for a request that `local` has allowed. `overall_code` decides, and a status only adds the counts.
+    ///
     /// # Errors
-    /// If the response is an error, or the server has not counted the request.
+    /// If the response is an error, or the server says that it has not counted the request.
     pub fn decode(
         &self,
+        local: RateLimitStatus,
         head: &response::Parts,
         body: &[u8],
         trailers: Option<&HeaderMap>,
@@ -135,22 +138,23 @@ impl RateLimitServer {
         let response = RateLimitResponse::decode(message)
             .map_err(|_| CheckError::Malformed("not a RateLimitResponse"))?;
 
-        // A server that does not know the domain allows everything, which must not pass for a limit.
-        let no_limit = || ServerError::NoLimit(self.domain.clone());
-        let status = response.statuses.first().ok_or_else(no_limit)?;
-        let limit = status.current_limit.ok_or_else(no_limit)?;
-
-        let reset = status.duration_until_reset.map(Duration::try_from);
-        let reset = reset.and_then(Result::ok).unwrap_or_default();
+        let status = response.statuses.first();
+        let limit = status.and_then(|status| status.current_limit);
+        let reset = status.and_then(|status| Duration::try_from(status.duration_until_reset?).ok());
+        let reset = reset.unwrap_or(local.reset);
+        let (remaining, retry_after) = match (response.overall_code(), status) {
+            (Code::OverLimit, _) => (0, Some(reset)),
+            (Code::Ok, None) => (local.remaining, None),
+            (Code::Ok, Some(status)) if limit.is_some() => (status.limit_remaining, None),
+            // A server that does not know the domain allows everything, which must not pass for a limit.
+            (Code::Ok, Some(_)) => return Err(ServerError::NoLimit(self.domain.clone())),
+            (Code::Unknown, _) => return Err(CheckError::Malformed("no overall_code").into()),
+        };
         Ok(RateLimitStatus {
-            limit: limit.requests_per_unit,
-            remaining: status.limit_remaining,
+            limit: limit.map_or(local.limit, |limit| limit.requests_per_unit),
+            remaining,
             reset,
-            retry_after: match response.overall_code() {
-                Code::Ok => None,
-                Code::OverLimit => Some(reset),
-                Code::Unknown => return Err(CheckError::Malformed("no overall_code").into()),
-            },
+            retry_after,
         })
     }
 }

@@ -8,8 +8,8 @@
 //!     └─────────────────── ejection time elapsed ───────────────┘
 //! ```
 //!
-//! Connect failures are tracked separately, in `mesh`. So that the remaining endpoints can handle the load, the share
-//! of ejected endpoints is capped and one endpoint always stays, except under Linkerd's failure accrual.
+//! Connect failures have a backoff of their own, in `mesh`. So that the remaining endpoints can handle the load, the share
+//! of ejected endpoints is capped, except under Linkerd's failure accrual.
 
 use std::collections::HashMap;
 use std::time::{Duration, Instant};
@@ -32,9 +32,9 @@ pub struct OutlierPolicy {
     /// Ejection times are rounded up to a multiple of this, and each healthy interval decrements the ejection count.
     /// With `None` there is no rounding, and the count resets after being healthy for `max_ejection`.
     pub interval: Option<Duration>,
-    /// Maximum percentage of a service's endpoints that are ejected. One may always be, unless it is the only one.
+    /// Maximum percentage of a service's endpoints that are ejected. One of several may always be.
     pub max_percent: u32,
-    /// Panic threshold: if a lower percentage of endpoints is healthy, all are used. Zero: only if none is healthy.
+    /// Panic threshold: if a lower percentage of endpoints is healthy, all are used.
     pub min_health_percent: u32,
     /// Linkerd's failure accrual. After an ejection, one error ejects the endpoint again for twice as long, and one success
     /// resets its record. All endpoints may be ejected, and a gRPC status in trailers counts.
@@ -229,7 +229,7 @@ impl OutlierPolicy {
             return usize::MAX;
         }
         let share = endpoints.saturating_mul(self.max_percent as usize) / 100;
-        share.max(1).min(endpoints.saturating_sub(1))
+        share.max(usize::from(endpoints > 1))
     }
 }
 

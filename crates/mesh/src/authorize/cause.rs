@@ -3,7 +3,8 @@
 
 use admin_api::cause::{Cause, Code, ObjectRef};
 use proto::{
-    LINKERD_POLICY_PREFIX, PEER_AUTHENTICATION_PREFIX, REQUIRE_WAYPOINT_PREFIX, STATIC_STRICT,
+    LINKERD_POLICY_PREFIX, PEER_AUTHENTICATION_PREFIX, REQUIRE_WAYPOINT_PREFIX,
+    REQUIRED_TOKEN_PREFIX, STATIC_STRICT,
 };
 
 use super::{Decision, DenyReason, PolicySet, RuleName};
@@ -21,6 +22,8 @@ pub fn policy_object(key: &str) -> Option<ObjectRef> {
         .and_then(|rest| rest.strip_prefix("server:"));
     let (kind, name) = if let Some(name) = name.strip_prefix(PEER_AUTHENTICATION_PREFIX) {
         (PEER_AUTHENTICATION, name)
+    } else if let Some(name) = name.strip_prefix(REQUIRED_TOKEN_PREFIX) {
+        ("RequestAuthentication", name)
     } else if let Some(server) = server {
         ("Server", server.split(':').next()?)
     } else if name.contains(['_', ':']) {

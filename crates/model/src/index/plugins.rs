@@ -2,8 +2,7 @@
 //! WasmPlugins and TrafficExtensions. A plugin is one resource for each proxy that it applies to; services and gateways
 //! only refer to it.
 //!
-//! The traffic of a fail-closed plugin is also blocked: at every proxy if the plugin is invalid, and otherwise at proxies
-//! that are too old to know plugins.
+//! The traffic of an invalid fail-closed plugin is blocked.
 
 pub(crate) mod chain;
 pub(crate) mod load_state;

@@ -4,6 +4,8 @@
 
 use std::collections::BTreeSet;
 
+use proto::waypoint::{FailStrategy, PluginReference, PluginType};
+
 use super::*;
 
 const GATEWAY_AND_DATABASE: &str = "
@@ -26,26 +28,35 @@ metadata: {name: db, namespace: shop, labels: {istio.io/use-waypoint: wp}}
 spec: {clusterIP: 10.96.0.2, ports: [{name: http, port: 80}, {name: tcp, port: 90}]}
 ";
 
+/// The ports of each fail-closed plugin, and whether it sees only requests.
+fn fail_closed(plugins: &[PluginReference]) -> impl Iterator<Item = (&Vec<u32>, bool)> {
+    plugins
+        .iter()
+        .filter(|plugin| plugin.fail_strategy() != FailStrategy::FailOpen)
+        .map(|plugin| (&plugin.ports, plugin.r#type() == PluginType::Http))
+}
+
+fn includes(ports: &[u32], port: u32) -> bool {
+    ports.is_empty() || ports.contains(&port)
+}
+
 /// The traffic that does not pass unchecked.
 fn covered(cluster: &[Object], kind: Kind, resource: &Value) -> BTreeSet<String> {
     let resource = cluster::fuzzing::object_or_placeholder(kind, &resource.to_string());
     let resources = translate(cluster, resource.unwrap());
 
-    // A fail-closed plugin that runs also has a block, for proxies that do not know plugins.
     let mut traffic = BTreeSet::new();
     for update in updates(&resources, ResourceType::Waypoint) {
         let proxy = proto::waypoint::Waypoint::decode(update.body).unwrap();
         if !proxy.token_rules.is_empty() || !proxy.policies.is_empty() {
             traffic.insert(format!("tokens at {}", proxy.name));
         }
-        for (block, port) in proxy
-            .closures
-            .iter()
-            .flat_map(|block| [(block, 80), (block, 90)])
-        {
-            if block.ports.is_empty() || block.ports.contains(&port) {
+        let blocks = proxy.closures.iter();
+        let blocks = blocks.map(|block| (&block.ports, block.requests_only));
+        for (ports, requests_only) in blocks.chain(fail_closed(&proxy.plugins)) {
+            for port in [80, 90].into_iter().filter(|port| includes(ports, *port)) {
                 traffic.insert(format!("requests at {}:{port}", proxy.name));
-                if !block.requests_only {
+                if !requests_only {
                     traffic.insert(format!("connections at {}:{port}", proxy.name));
                 }
             }
@@ -54,7 +65,9 @@ fn covered(cluster: &[Object], kind: Kind, resource: &Value) -> BTreeSet<String>
     for update in updates(&resources, ResourceType::WaypointService) {
         let service = proto::waypoint::Service::decode(update.body).unwrap();
         for port in &service.ports {
-            if format!("{:?}", port.tables).contains("shop/t is not run") {
+            if fail_closed(&service.plugins).any(|(ports, _)| includes(ports, port.number))
+                || format!("{:?}", port.tables).contains("shop/t is not run")
+            {
                 traffic.insert(format!("{}:{}", service.hostname, port.number));
             }
         }

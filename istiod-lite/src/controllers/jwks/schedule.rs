@@ -9,6 +9,7 @@ use std::time::Duration;
 
 use backon::{BackoffBuilder as _, ExponentialBackoff, ExponentialBuilder};
 use model::input::istio::request_authentication::{JwksSource, JwksSources};
+use proto::JWKS_REFETCH_INTERVAL;
 use tokio::time::Instant;
 
 /// How many fetches one namespace can have in progress.
@@ -36,7 +37,21 @@ pub(super) struct FetchSchedule {
 #[derive(Debug)]
 struct SourceState {
     next_fetch: Instant,
+    /// The earliest time of a fetch that a proxy asks for.
+    next_refetch: Instant,
+    /// A proxy has asked since the last fetch started, which may thus have missed the key.
+    is_outdated: bool,
     backoff: ExponentialBackoff,
+}
+
+impl SourceState {
+    fn due(&self) -> Instant {
+        if self.is_outdated {
+            self.next_fetch.min(self.next_refetch)
+        } else {
+            self.next_fetch
+        }
+    }
 }
 
 impl FetchSchedule {
@@ -47,11 +62,20 @@ impl FetchSchedule {
         for source in all {
             let new = || SourceState {
                 next_fetch: now,
+                next_refetch: now,
+                is_outdated: false,
                 backoff: BACKOFF.build(),
             };
             self.sources.entry(source.clone()).or_insert_with(new);
         }
         self.wanted = wanted;
+    }
+
+    /// Fetches the sources with these ids as early as [`JWKS_REFETCH_INTERVAL`] allows. Any client can cause this with a token.
+    pub(super) fn fetch_soon(&mut self, ids: &BTreeSet<String>) {
+        for (source, state) in &mut self.sources {
+            state.is_outdated |= ids.contains(&source.id());
+        }
     }
 
     /// The time of the next fetch that has a free slot.
@@ -74,6 +98,9 @@ impl FetchSchedule {
             let mut due: Vec<_> = due.map(|(at, source)| (at, source.clone())).collect();
             due.sort_unstable();
             for (_, source) in due.into_iter().take(free) {
+                if let Some(state) = self.sources.get_mut(&source) {
+                    state.is_outdated = false;
+                }
                 self.running.insert(source.clone(), Arc::clone(&namespace));
                 taken.push(source);
             }
@@ -107,6 +134,7 @@ impl FetchSchedule {
             }
             Err(()) => entry.backoff.next().unwrap_or(MAX_BACKOFF),
         };
+        entry.next_refetch = now + JWKS_REFETCH_INTERVAL;
         entry.next_fetch = now + delay.mul_f64(0.75 + jitter / 4.0);
     }
 
@@ -127,7 +155,7 @@ impl FetchSchedule {
     fn waiting(&self, namespace: &str) -> impl Iterator<Item = (Instant, &JwksSource)> {
         let sources = self.wanted.get(namespace).into_iter().flatten();
         let waiting = sources.filter(|source| !self.running.contains_key(source));
-        waiting.filter_map(|source| Some((self.sources.get(source)?.next_fetch, source)))
+        waiting.filter_map(|source| Some((self.sources.get(source)?.due(), source)))
     }
 }
 
@@ -169,6 +197,24 @@ mod tests {
         schedule.set_wanted(of_shop([&a]), now);
         schedule.record(&b, Ok(None), now, 0.0);
         assert_eq!(schedule.take_due(now + DEFAULT_TTL), [a]);
+    }
+
+    #[test]
+    fn a_missing_key_causes_one_early_fetch_per_interval() {
+        let now = Instant::now();
+        let mut schedule = FetchSchedule::default();
+        let (a, b) = (source("a"), source("b"));
+        schedule.set_wanted(of_shop([&a, &b]), now);
+        for source in schedule.take_due(now) {
+            schedule.record(&source, Ok(None), now, 1.0);
+        }
+
+        let later = now + JWKS_REFETCH_INTERVAL;
+        schedule.fetch_soon(&[a.id()].into());
+        assert_eq!(schedule.next_deadline(), Some(later));
+        assert_eq!(schedule.take_due(later), std::slice::from_ref(&a));
+        schedule.record(&a, Ok(None), later, 1.0);
+        assert_eq!(schedule.next_deadline(), Some(now + DEFAULT_TTL));
     }
 
     #[test]

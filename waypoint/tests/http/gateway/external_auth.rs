@@ -26,6 +26,9 @@ async fn setup_with(guarded: &str, filter: &str) -> (TestGateway, HttpClient) {
             Some(b"ann") => Response::builder()
                 .header("x-user", "ann")
                 .header("x-unlisted", "1"),
+            Some(b"hop") => Response::builder()
+                .header("x-user", "ann")
+                .header("connection", "x-user"),
             Some(b"anonymous") => Response::builder(),
             _ => Response::builder().status(302).header("location", "/login"),
         };
@@ -59,7 +62,7 @@ async fn a_denied_client_gets_the_response_of_the_authorizer() {
 #[tokio::test]
 async fn the_backend_gets_a_listed_header_only_from_the_authorizer() {
     let (_gateway, mut client) = setup(FILTER).await;
-    for (cookie, user) in [("ann", Some("ann")), ("anonymous", None)] {
+    for (cookie, user) in [("ann", Some("ann")), ("anonymous", None), ("hop", None)] {
         let headers = [("cookie", cookie), ("x-user", "root"), ("x-private", "1")];
         let response = client.send(request("a", "/account", &headers)).await;
 
@@ -70,6 +73,21 @@ async fn the_backend_gets_a_listed_header_only_from_the_authorizer() {
 }
 
 #[tokio::test]
+async fn without_a_list_the_backend_gets_no_header_of_the_authorizer() {
+    let (_gateway, mut client) = setup(&FILTER.replace("[x-user]", "[]")).await;
+
+    let response = client
+        .send(request("a", "/account", &[("cookie", "ann")]))
+        .await;
+
+    let received = &response.unwrap().echoed()["headers"];
+    assert!(
+        received["x-user"].is_null() && received["x-unlisted"].is_null(),
+        "{received}"
+    );
+}
+
+#[tokio::test]
 async fn a_mistake_in_the_filter_closes_only_its_rule() {
     for (valid, mistake) in [
         ("protocol: HTTP", "protocol: HTPP"),
@@ -77,6 +95,8 @@ async fn a_mistake_in_the_filter_closes_only_its_rule() {
         ("name: judge", "name: judge, namespace: other"),
         ("backendRef", "backendReference"),
         ("allowedHeaders", "allowHeaders"),
+        ("[x-user]", "[x-user, Proxy-Authorization]"),
+        ("[x-user]", "[':authority']"),
     ] {
         let (_gateway, mut client) = setup(&FILTER.replace(valid, mistake)).await;
 

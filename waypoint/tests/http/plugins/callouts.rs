@@ -127,7 +127,7 @@ async fn istio_mutual_refuses_a_callout_to_an_endpoint_outside_the_mesh() {
             requires_mesh_tls,
             ..Default::default()
         };
-        crate::clusters::set_policy(&env, "callee", policy);
+        crate::harness::set_policy(&env, "callee", policy);
         let echo = act(&env, vip, &format!("call {}", cluster("callee")))
             .await
             .echoed();

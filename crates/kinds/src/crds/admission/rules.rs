@@ -16,7 +16,7 @@ const TARGETS: &str = "['/Service', 'core/Service', 'networking.istio.io/Service
 /// Fields of Istio's API that the Rust types lack, by the suffix of their parent's path. They are admitted, and the
 /// control plane reports them as unsupported.
 const UNSUPPORTED_FIELDS: [(&str, &[&str]); 10] = [
-    (".jwtRules[]", &["jwks_uri", "presence"]),
+    (".jwtRules[]", &["jwks_uri"]),
     (".connectionPool.http", &["http2KeepAlive"]),
     (
         ".loadBalancer",

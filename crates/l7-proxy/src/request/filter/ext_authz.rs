@@ -138,6 +138,7 @@ impl RequestContext<'_> {
             rule,
             authorizer: name,
             dry_run,
+            ..
         } in matches
         {
             let config = policies.settings.ext_authz_config(name);

@@ -17,7 +17,8 @@ impl Filter for JwtFilter {
         if !policies.has_jwt_rules() {
             return Ok(());
         }
-        let result = policies.authenticate(request.head, now().0.into());
+        let outdated = &ctx.downstream.proxy.state.outdated_keys;
+        let result = policies.authenticate(request.head, now().0.into(), outdated);
         request.jwt = result.map_err(|error| {
             let recorder = &ctx.downstream.proxy.recorder;
             recorder.count_jwt_error(error);

@@ -71,12 +71,15 @@ pub(in crate::request) async fn ask_rate_limit_server(
     rule: &Rule,
     headers: &HeaderMap,
 ) -> Result<(), LocalReply> {
-    let Some(
-        limit @ RateLimit {
-            shared: Some(shared),
-            ..
-        },
-    ) = rule.limit.as_deref()
+    let (
+        Some(
+            limit @ RateLimit {
+                shared: Some(shared),
+                ..
+            },
+        ),
+        Some(local),
+    ) = (rule.limit.as_deref(), ctx.filters.rate_limit)
     else {
         return Ok(());
     };
@@ -96,7 +99,7 @@ pub(in crate::request) async fn ask_rate_limit_server(
     }
 
     let count = |result| proxy.recorder.count_rate_limit_check(&server.name, result);
-    match ask(ctx.downstream, server, limit, headers).await {
+    match ask(ctx.downstream, server, limit, local, headers).await {
         Ok(status) => {
             count(
                 status
@@ -135,6 +138,7 @@ async fn ask(
     downstream: &DownstreamConnection,
     server: &RateLimitServer,
     limit: &RateLimit,
+    local_status: RateLimitStatus,
     headers: &HeaderMap,
 ) -> Result<RateLimitStatus, CheckFailure> {
     let local = &downstream.proxy.local;
@@ -147,5 +151,10 @@ async fn ask(
         is_grpc: true,
     };
     let reply = provider.call(downstream, call).await?;
-    Ok(server.decode(&reply.head, &reply.body, reply.trailers.as_ref())?)
+    Ok(server.decode(
+        local_status,
+        &reply.head,
+        &reply.body,
+        reply.trailers.as_ref(),
+    )?)
 }

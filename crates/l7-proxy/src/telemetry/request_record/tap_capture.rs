@@ -14,13 +14,11 @@ use crate::endpoints::{ResolvedEndpoint, UpstreamTransport};
 use crate::failure::Flag;
 use crate::labels::ConnectionSecurity;
 use crate::telemetry::failure_entry::Outcome;
-use crate::telemetry::tap::credentials::{Credentials, without_user};
 use crate::telemetry::tap::{TapEvent, TapHeaders, publish};
 
 /// What only a tap needs of a request. It is kept if a tap was open when the request arrived.
 #[derive(Default)]
 pub(super) struct TapCapture {
-    credentials: Credentials,
     client: Option<Arc<Workload>>,
     server: Option<Arc<Workload>>,
     via_waypoint: bool,
@@ -51,13 +49,6 @@ impl RequestRecord {
         }));
     }
 
-    /// Hides the headers and query parameters with these names from taps.
-    pub(crate) fn hide_from_taps<'n>(&mut self, names: impl Iterator<Item = &'n str>) {
-        if let Some(tap) = &mut self.tap {
-            tap.credentials.add(names);
-        }
-    }
-
     /// Like a tap, the list of recent failures shows no credentials.
     #[cold]
     pub(crate) fn push_recent_failure(
@@ -81,28 +72,22 @@ impl RequestRecord {
         );
         entry.details.protocol = Some(self.conn.scheme.to_owned());
         entry.details.method = shortened(self.method.as_str());
-        entry.details.host = shortened(without_user(&self.authority));
-        entry.details.path = shortened(&Credentials::default().hide_in_uri(path));
+        entry.details.host = shortened(&self.authority);
+        entry.details.path = shortened(&self.credentials.hide_in_uri(path));
         self.recorder.recent_failures().push(entry);
     }
 
     pub(super) fn send_to_taps(&self, flag: Flag, error: Option<&str>, duration: Duration) {
         let now = SystemTime::now().duration_since(UNIX_EPOCH);
         let (tap, source) = (self.tap.as_deref(), &self.key.labels.source);
-        let path = match (tap, self.path.split_once('?')) {
-            (Some(tap), _) => tap.credentials.hide_in_uri(&self.path),
-            // Without a capture, it is unknown which parameters hold tokens.
-            (None, Some((path, _))) => Credentials::default().hide_in_uri(path) + "?[hidden]",
-            (None, None) => Credentials::default().hide_in_uri(&self.path),
-        };
         let milliseconds = |duration: Duration| duration.as_secs_f64() * 1000.0;
         let source = format!("{}/{}", source.namespace, source.workload);
 
         let event = TapEvent {
             unix_milliseconds: now.unwrap_or_default().as_millis() as u64,
             method: Some(self.method.as_str()),
-            path: Some(&path),
-            authority: Some(without_user(&self.authority)),
+            path: Some(&self.path),
+            authority: Some(&self.authority),
             status: Some(self.key.code),
             grpc_status: self.key.grpc_status,
             flags: flag.as_str(),
@@ -132,8 +117,8 @@ impl RequestRecord {
         };
         publish(&event, self.recorder.taps(), || {
             tap.map(|tap| TapHeaders {
-                request: tap.credentials.hide_in_headers(&tap.request_headers),
-                response: tap.credentials.hide_in_headers(&tap.response_headers),
+                request: self.credentials.hide_in_headers(&tap.request_headers),
+                response: self.credentials.hide_in_headers(&tap.response_headers),
             })
         });
     }

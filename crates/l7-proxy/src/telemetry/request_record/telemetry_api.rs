@@ -10,6 +10,7 @@ use l7_rules::telemetry::{CapturedHeaders, EvaluatedOverrides, Telemetry};
 
 use super::RequestRecord;
 use crate::failure::Flag;
+use crate::telemetry::credentials::Credentials;
 use crate::telemetry::records;
 use crate::telemetry::trace::Span;
 
@@ -27,6 +28,20 @@ pub(super) struct RequestTelemetry {
 impl RequestTelemetry {
     pub(super) fn capture_response_headers(&mut self, headers: &HeaderMap) {
         self.headers[1] = self.telemetry.capture_response_headers(headers);
+    }
+
+    pub(super) fn hide(&mut self, credentials: &Credentials) {
+        for (name, value) in self
+            .headers
+            .iter_mut()
+            .flat_map(CapturedHeaders::values_mut)
+        {
+            let text = String::from_utf8_lossy(value);
+            let shown = credentials.hide_in_named_header(name, &text);
+            if shown != text {
+                *value = shown.into_owned().into_bytes();
+            }
+        }
     }
 }
 

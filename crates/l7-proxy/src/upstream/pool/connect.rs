@@ -1,11 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Opens a pooled connection: performs the HTTP handshake and spawns the task that drives the connection.
 
+use std::fmt::Display;
 use std::net::SocketAddr;
 use std::sync::Arc;
 
-use hyper::client::conn::{http1, http2};
-use hyper_util::rt::{TokioExecutor, TokioIo};
+use hyper::client::conn::http1;
+use hyper_util::rt::TokioIo;
 use l7_rules::detect::HttpVersion;
 use l7_rules::traffic::ConnectionSettings;
 use tracing::debug;
@@ -15,9 +16,9 @@ use super::lease::Lease;
 use super::{ConnectionKey, HttpPool};
 use crate::endpoints::{BreakerPermit, DestinationState};
 use crate::failure::Failure;
+use crate::http2::STREAM_WINDOW;
+use crate::http2::client::Client;
 use crate::upstream::Connected;
-
-const STREAM_WINDOW: u32 = 1 << 20;
 
 /// Large enough for every stream's window, so that unread responses do not stall the others.
 const CONNECTION_WINDOW: u32 = STREAM_WINDOW * MAX_STREAMS as u32;
@@ -81,12 +82,11 @@ impl ConnectPermit {
             behind_gateway: connected.behind_gateway,
         };
         let address = self.key.address;
-        let to_failure = |error: hyper::Error| Failure::Http {
+        let to_failure = |error: &dyn Display| Failure::Http {
             to: address,
             error: error.to_string().into(),
         };
         let headers = self.pool.0.lock().headers;
-        let io = TokioIo::new(connected.stream);
         let sender = match self.key.version {
             HttpVersion::Http1 => {
                 let mut builder = http1::Builder::new();
@@ -96,20 +96,20 @@ impl ConnectPermit {
                 if let Some(count) = headers.custom_count() {
                     builder.max_headers(count);
                 }
-                let handshake = builder.handshake(io).await;
-                let (sender, connection) = handshake.map_err(to_failure)?;
+                let handshake = builder.handshake(TokioIo::new(connected.stream)).await;
+                let (sender, connection) = handshake.map_err(|error| to_failure(&error))?;
                 let connection = connection.with_upgrades();
                 tokio::spawn(drive(connection, address, permit));
                 Sender::Http1(Some(sender))
             }
             HttpVersion::Http2 => {
-                let handshake = http2::Builder::new(TokioExecutor::new())
-                    .initial_stream_window_size(STREAM_WINDOW)
+                let mut limits = h2::client::Builder::new();
+                limits
+                    .initial_max_send_streams(MAX_STREAMS)
                     .initial_connection_window_size(CONNECTION_WINDOW)
-                    .max_header_list_size(headers.bytes)
-                    .handshake(io)
-                    .await;
-                let (sender, connection) = handshake.map_err(to_failure)?;
+                    .max_header_list_size(headers.bytes);
+                let handshake = Client::handshake(limits, connected.stream).await;
+                let (sender, connection) = handshake.map_err(|error| to_failure(&error))?;
                 tokio::spawn(drive(connection, address, permit));
                 let id = self.pool.next_id();
                 Sender::Http2 { id, sender }
@@ -129,7 +129,7 @@ impl Drop for ConnectPermit {
 
 /// Drives a connection until it closes.
 async fn drive(
-    connection: impl Future<Output = hyper::Result<()>>,
+    connection: impl Future<Output = Result<(), impl Display>>,
     to: SocketAddr,
     _permit: BreakerPermit,
 ) {

@@ -5,7 +5,7 @@ use std::collections::VecDeque;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
 
-use hyper::client::conn::{http1, http2};
+use hyper::client::conn::http1;
 use l7_rules::detect::HttpVersion;
 use l7_rules::traffic::ConnectionSettings;
 use proxy_core::telemetry::WorkloadLabels;
@@ -16,6 +16,7 @@ use super::{ConnectionKey, Grant};
 use crate::body::AnyBody;
 use crate::endpoints::DestinationState;
 use crate::failure::Failure;
+use crate::http2::client::Client;
 
 /// Default idle timeout. It is shorter than that of most servers, so they rarely close a connection as it is reused.
 const IDLE_TIMEOUT: Duration = Duration::from_secs(50);
@@ -93,7 +94,7 @@ impl ConnectionMeta {
 /// An HTTP/2 connection.
 struct Http2Connection {
     id: u64,
-    sender: http2::SendRequest<AnyBody>,
+    sender: Client,
     streams: usize,
     last_used: Instant,
     meta: ConnectionMeta,
@@ -110,7 +111,7 @@ pub(super) enum Sender {
     Http1(Option<http1::SendRequest<AnyBody>>),
     Http2 {
         id: u64,
-        sender: http2::SendRequest<AnyBody>,
+        sender: Client,
     },
 }
 
@@ -287,7 +288,8 @@ impl PoolEntry {
     }
 
     fn take_stream(&mut self, now: Instant) -> Option<PooledConnection> {
-        self.shared.retain(|shared| !shared.sender.is_closed());
+        self.shared
+            .retain_mut(|shared| shared.sender.close_reason().is_none());
         let mut shared = self.shared.iter_mut();
         let shared = shared
             .find(|connection| connection.streams < MAX_STREAMS && connection.meta.is_reusable())?;
@@ -389,10 +391,10 @@ impl PoolEntry {
         }
         self.idle
             .retain(|idle| !idle.sender.is_closed() && now < idle.expires);
-        self.shared.retain(|shared| {
+        self.shared.retain_mut(|shared| {
             let is_recent = now.duration_since(shared.last_used) < shared.meta.idle_timeout();
             let is_usable = is_recent && shared.meta.is_reusable();
-            !shared.sender.is_closed() && (shared.streams > 0 || is_usable)
+            shared.sender.close_reason().is_none() && (shared.streams > 0 || is_usable)
         });
     }
 

@@ -4,15 +4,16 @@
 use std::sync::Arc;
 
 use futures_util::FutureExt as _;
-use futures_util::future::Either;
+use futures_util::future::{self, Either};
 use http::header::{CONTENT_LENGTH, HeaderValue, TRANSFER_ENCODING};
 use http::{Method, Request, Response, StatusCode};
-use hyper::body::{Body as _, Incoming};
+use hyper::body::Body as _;
 use proxy_core::telemetry::WorkloadLabels;
 
 use super::entry::{PoolEntry, PooledConnection, Sender, Usage};
 use super::{ConnectionKey, HttpPool};
-use crate::body::AnyBody;
+use crate::body::{AnyBody, Error, Incoming};
+use crate::http2;
 
 /// A connection leased for one request. Dropping it before the response is read closes an HTTP/1 connection. Dropping
 /// it before anything is sent returns the connection to the pool.
@@ -29,9 +30,34 @@ pub(crate) struct Lease {
 
 /// A request that failed before the response headers arrived.
 pub(crate) struct SendError {
-    pub error: hyper::Error,
-    /// The request, if none of it was sent.
-    pub request: Option<Request<AnyBody>>,
+    pub error: Error,
+    /// The request's body, if none of the request was sent.
+    pub unsent: Option<AnyBody>,
+}
+
+impl SendError {
+    fn new(error: impl Into<Error>, unsent: Option<Request<AnyBody>>) -> Box<Self> {
+        Box::new(Self {
+            error: error.into(),
+            unsent: unsent.map(Request::into_body),
+        })
+    }
+
+    /// False if the endpoint is known not to have processed the request.
+    pub(crate) fn may_be_processed(&self) -> bool {
+        let is_cancelled = self
+            .error
+            .downcast_ref()
+            .is_some_and(hyper::Error::is_canceled);
+        let is_refused =
+            http2::find_error(&*self.error).is_some_and(|error| match error.reason() {
+                Some(h2::Reason::REFUSED_STREAM) => true,
+                // After a graceful GOAWAY, only the streams that the endpoint has not processed fail with this error.
+                Some(h2::Reason::NO_ERROR) => error.is_go_away() && error.is_remote(),
+                _ => false,
+            });
+        self.unsent.is_none() && !is_cancelled && !is_refused
+    }
 }
 
 impl Lease {
@@ -73,20 +99,30 @@ impl Lease {
         let sending = match &mut self.connection.sender {
             Sender::Http1(Some(sender)) => {
                 frame_request(&mut request);
-                Either::Left(sender.try_send_request(request))
+                Either::Left(sender.try_send_request(request).map(|sent| match sent {
+                    Ok(response) => Ok(response.map(Incoming::Left)),
+                    Err(mut error) => {
+                        let unsent = error.take_message();
+                        Err(SendError::new(error.into_error(), unsent))
+                    }
+                }))
             }
-            Sender::Http2 { sender, .. } => Either::Right(sender.try_send_request(request)),
+            Sender::Http2 { sender, .. } => Either::Right(match sender.close_reason() {
+                Some(error) => {
+                    let error = SendError::new(error, Some(request));
+                    Either::Left(future::lazy(|_| Err(error)))
+                }
+                None => Either::Right(sender.send(request).map(|sent| match sent {
+                    Ok(response) => Ok(response.map(Incoming::Right)),
+                    Err(error) => Err(SendError::new(error, None)),
+                })),
+            }),
             Sender::Http1(None) => unreachable!("a lease holds its sender until it is dropped"),
         };
-        sending.map(|sent| match sent {
-            Ok(mut response) => {
-                normalize_length(&mut response);
-                Ok(response)
-            }
-            Err(mut error) => Err(Box::new(SendError {
-                request: error.take_message(),
-                error: error.into_error(),
-            })),
+        sending.map(|sent| {
+            let mut response = sent?;
+            normalize_length(&mut response);
+            Ok(response)
         })
     }
 

@@ -31,6 +31,23 @@ pub(super) fn encode(
     provider::grpc_call(&config.service, CHECK_PATH, &message)
 }
 
+pub(super) fn encode_connection(
+    config: &ExtAuthzConfig,
+    source: CheckPeer<'_>,
+    destination: CheckPeer<'_>,
+) -> CheckCall {
+    let attributes = Some(auth::AttributeContext {
+        source: Some(peer_to_proto(source)),
+        destination: Some(peer_to_proto(destination)),
+        request: None,
+    });
+    provider::grpc_call(
+        &config.service,
+        CHECK_PATH,
+        &auth::CheckRequest { attributes },
+    )
+}
+
 fn check_request(
     config: &ExtAuthzConfig,
     included: &[String],

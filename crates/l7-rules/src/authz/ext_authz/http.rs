@@ -16,6 +16,7 @@ use super::{
 };
 use crate::authz::rbac::{Case, Pattern};
 use crate::format::Format;
+use crate::validate;
 
 const HEADERS_TO_REMOVE: HeaderName = HeaderName::from_static("x-envoy-auth-headers-to-remove");
 
@@ -153,16 +154,6 @@ impl HttpCheckConfig {
         })
     }
 
-    /// Whether a header of the authorizer's response is set on an allowed request.
-    fn is_for_upstream(&self, name: &HeaderName) -> bool {
-        if self.is_gateway_api && self.upstream_on_allow.0.is_empty() {
-            // These describe the check's own response. Its Content-Type would replace that of the client's body.
-            return !name.as_str().starts_with("content-")
-                && !matches!(*name, header::DATE | header::SERVER);
-        }
-        self.upstream_on_allow.matches(name)
-    }
-
     pub(super) fn decode(
         &self,
         head: &response::Parts,
@@ -171,11 +162,10 @@ impl HttpCheckConfig {
         if head.status.is_server_error() || head.status.is_informational() {
             return Err(CheckError::Status(head.status.as_u16()));
         }
-        let response_headers = || {
-            head.headers
-                .iter()
-                .filter(|(name, _)| !is_reserved_header(name))
-        };
+        // The headers that `Connection` names are hop-by-hop too.
+        let mut headers = head.headers.clone();
+        validate::remove_hop_by_hop(&mut headers);
+        let response_headers = || headers.iter().filter(|(name, _)| !is_reserved_header(name));
         if head.status != StatusCode::OK {
             let is_forwarded = |name: &HeaderName| match &self.downstream_on_deny {
                 None => true,
@@ -199,7 +189,9 @@ impl HttpCheckConfig {
         let removed = removed.filter_map(|name| name.trim().parse::<HeaderName>().ok());
         let removed = removed.chain(self.reserved_for_authorizer.iter().cloned());
         let mut upstream: Vec<HeaderMutation> = Vec::new();
-        for (name, value) in response_headers().filter(|(name, _)| self.is_for_upstream(name)) {
+        for (name, value) in
+            response_headers().filter(|(name, _)| self.upstream_on_allow.matches(name))
+        {
             // The authorizer's values for a name, taken together, replace the client's.
             let is_first = upstream.iter().all(|mutation| mutation.name != *name);
             upstream.push(HeaderMutation {

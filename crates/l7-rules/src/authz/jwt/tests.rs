@@ -71,7 +71,7 @@ fn run_rules(
         .iter()
         .map(|rule| JwtRule::compile(rule).unwrap())
         .collect();
-    authenticate(rules.iter(), head, NOW)
+    authenticate(rules.iter(), head, NOW, |_| {})
 }
 
 fn with_bearer(token: &str) -> request::Parts {
@@ -80,6 +80,84 @@ fn with_bearer(token: &str) -> request::Parts {
 
 fn rejection(rules: &[wire::TokenRule], token: &str) -> Option<JwtError> {
     run_rules(rules, &mut with_bearer(token)).err()
+}
+
+#[test]
+fn a_required_rule_needs_its_own_valid_token() {
+    let (login, scope) = (Issuer::new("https://login"), Issuer::new("https://scope"));
+    let required = wire::TokenRule {
+        required: true,
+        ..login.rule()
+    };
+    let in_header = wire::TokenRule {
+        headers: vec![wire::TokenHeader {
+            name: "x-scope".into(),
+            prefix: String::new(),
+        }],
+        ..scope.rule()
+    };
+    let both_required = wire::TokenRule {
+        required: true,
+        ..in_header.clone()
+    };
+    let (of_login, of_scope) = (login.token(json!({})), scope.token(json!({})));
+    let expired = scope.token(json!({"exp": 1}));
+
+    for (other, bearer, header, expected) in [
+        (&in_header, "", "", Some(JwtError::Missing)),
+        (&in_header, "", &*of_scope, Some(JwtError::Missing)),
+        (&in_header, &*of_login, "", None),
+        (&in_header, &of_login, &of_scope, None),
+        (&in_header, &of_login, &expired, Some(JwtError::Expired)),
+        (&both_required, &of_login, "", Some(JwtError::Missing)),
+        (&both_required, &of_login, &of_scope, None),
+        (&scope.rule(), &of_login, "", None),
+        (&scope.rule(), &of_scope, "", Some(JwtError::Issuer)),
+    ] {
+        let mut head = head(
+            "/",
+            &[
+                ("authorization", &format!("Bearer {bearer}")),
+                ("x-scope", header),
+            ],
+        );
+        let rules = [required.clone(), other.clone()];
+        assert_eq!(
+            run_rules(&rules, &mut head).err(),
+            expected,
+            "{bearer:?} {header:?}"
+        );
+    }
+}
+
+#[test]
+fn only_a_rejected_token_that_lacks_its_key_asks_for_a_fetch() {
+    let (old, new) = (Issuer::new("https://a"), Issuer::new("https://a"));
+    let fetched = |issuer: &Issuer, source: &str| {
+        let rule = wire::TokenRule {
+            keys_source: source.into(),
+            ..issuer.rule()
+        };
+        JwtRule::compile(&rule).unwrap()
+    };
+    let asked = |rules: &[JwtRule], token: &str| {
+        let mut sources = Vec::new();
+        let _ = authenticate(rules.iter(), &mut with_bearer(token), NOW, |source| {
+            sources.push(source.to_owned())
+        });
+        sources
+    };
+    let mut header = Header::new(Algorithm::ES256);
+    header.kid = Some("new".to_owned());
+    let unknown_id = encode(&header, &json!({"iss": "https://a"}), &new.key).unwrap();
+    let known_id = new.token(json!({}));
+
+    let rules = [fetched(&old, "a"), fetched(&Issuer::new("https://b"), "b")];
+    assert_eq!(asked(&rules, &unknown_id), ["a"]);
+    assert_eq!(asked(&rules, &known_id), ["a"]);
+    assert!(asked(&rules, &new.token(json!({"exp": 1}))).is_empty());
+    assert!(asked(&[fetched(&old, "")], &unknown_id).is_empty());
+    assert!(asked(&[fetched(&old, "a"), fetched(&new, "b")], &known_id).is_empty());
 }
 
 #[test]
@@ -551,7 +629,7 @@ fn a_remembered_signature_makes_no_other_request_valid() {
     let rule = JwtRule::compile(&issuer.rule()).unwrap();
     let check = |rule: &JwtRule, token: &str, now| {
         let mut head = head("/", &[("authorization", &format!("Bearer {token}"))]);
-        authenticate([rule].into_iter(), &mut head, now).map(|jwt| jwt.is_some())
+        authenticate([rule].into_iter(), &mut head, now, |_| {}).map(|jwt| jwt.is_some())
     };
     assert_eq!(check(&rule, &token, NOW), Ok(true));
     assert_eq!(check(&rule, &token, NOW), Ok(true));

@@ -15,6 +15,8 @@ const CLOCK_SKEW_SECS: i64 = 60;
 /// Why a JWT is rejected. The messages are sent to clients.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, thiserror::Error)]
 pub enum JwtError {
+    #[error("Jwt is missing")]
+    Missing,
     #[error("Jwt is not in the form of Header.Payload.Signature with two dots and 3 sections")]
     Format,
     #[error("Jwt header is an invalid Base64url input or an invalid JSON")]

@@ -58,6 +58,8 @@ pub struct CustomMatch<'p> {
     pub authorizer: &'p str,
     /// The authorizer's decision is not enforced.
     pub dry_run: bool,
+    /// For a TCP connection: the policy matches only because its HTTP conditions cannot be checked.
+    pub is_for_requests: bool,
 }
 
 /// The matching CUSTOM rules, dry-run ones last. Each rule's authorizer must allow the request.
@@ -73,6 +75,11 @@ pub fn custom_matches<'p>(
             rule: policy.matching_rule(access)?,
             authorizer: &policy.authorizer,
             dry_run: policy.dry_run,
+            is_for_requests: access.request.is_none()
+                && !policy
+                    .rules
+                    .iter()
+                    .any(|rule| rule.matches_without_http(access)),
         })
     })
 }

@@ -7,8 +7,6 @@ use std::collections::HashSet;
 
 use ::attributes::format::Use;
 use http::header::{self, HeaderMap, HeaderName, HeaderValue};
-use proto::waypoint::header_template::part::Kind;
-use proto::waypoint::header_template::{Part, Variable};
 
 use crate::format::{Format, Variables as _};
 use crate::route::RouteRequest;
@@ -38,8 +36,6 @@ pub(crate) enum HeaderEditError {
     /// The header is set by the waypoint and trusted by backends.
     #[error("{0} identifies the client and cannot be modified")]
     Identity(HeaderName),
-    #[error("the value of {0} has an unknown variable")]
-    Variable(HeaderName),
     #[error("more than one action on {0}")]
     Conflict(HeaderName),
 }
@@ -80,15 +76,10 @@ impl HeaderEdit {
         }
         let templates = edit.templates.iter().map(|wire| {
             let name = modifiable_header(&wire.name)?;
-            let text = match &*wire.format {
-                "" => wire.parts.iter().map(format_of_part).collect(),
-                text => Some(text.to_owned()),
-            };
-            let text = text.ok_or_else(|| HeaderEditError::Variable(name.clone()))?;
-            Ok((name, Format::compile(&text, Use::Header)))
+            Ok((name, Format::compile(&wire.format, Use::Header)))
         });
         Ok(Self {
-            templates: templates.collect::<Result<_, _>>()?,
+            templates: templates.collect::<Result<_, HeaderEditError>>()?,
             set,
             add,
             remove: remove.into(),
@@ -114,18 +105,6 @@ impl HeaderEdit {
             .filter_map(|(name, format)| Some((name.clone(), request.header_value(format)?)))
             .collect()
     }
-}
-
-/// A control plane of release 0.2 sends a value only in parts. Its remote address is the direct one.
-fn format_of_part(part: &Part) -> Option<String> {
-    Some(match part.kind.as_ref()? {
-        Kind::Text(text) => text.replace('%', "%%"),
-        Kind::RequestHeader(name) => format!("%REQ({name})%"),
-        Kind::Variable(number) => {
-            let name = Variable::try_from(*number).ok()?.as_str_name();
-            format!("%{}%", name.replace("_REMOTE_", "_DIRECT_REMOTE_"))
-        }
-    })
 }
 
 pub(super) fn append(headers: &mut HeaderMap, added: &[(HeaderName, HeaderValue)]) {

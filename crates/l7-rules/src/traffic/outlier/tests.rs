@@ -154,10 +154,12 @@ fn ejections_are_capped_by_max_percent() {
         (10, 10, 1),
         (10, 50, 5),
         (3, 10, 1),
-        (2, 100, 1),
-        (1, 100, 0),
+        (2, 100, 2),
+        (1, 100, 1),
+        (1, 99, 0),
         (0, 100, 0),
-        (10, 100, 9),
+        (10, 99, 9),
+        (10, 100, 10),
     ] {
         let mut service = Service::new(endpoints);
         service.policy.max_percent = percent;

@@ -8,7 +8,7 @@ use kinds::Kind;
 use proto::waypoint as wire;
 
 use super::findings::{check_certificate_names, check_parents};
-use super::gateway_policy::{add_listener_policies, as_sent};
+use super::gateway_policy::add_listener_policies;
 use super::held_hosts::add_refusing_listeners;
 use super::listeners::{ResolvedGateway, resolve_gateway};
 use super::references::Referenced;
@@ -214,7 +214,7 @@ impl Derivation for GatewayListeners {
             ResourceType::Gateway,
             name,
             &name.to_string(),
-            &*as_sent(message),
+            &*message,
         )];
         resources.extend(secrets.iter().map(|secret| Resource {
             key: ResourceKey::new(

@@ -15,7 +15,7 @@ use prost::Message as _;
 use proto::waypoint as wire;
 use proto::waypoint::gateway_route::Route;
 
-pub(super) use self::listeners::{add_listener_policies, as_sent};
+pub(super) use self::listeners::add_listener_policies;
 use self::status::PolicyStatus;
 use crate::index::budget::{Charges, Item};
 use crate::index::engine::{Links, Table};
@@ -187,12 +187,6 @@ impl PolicyTable<'_> {
         let item = item.for_gateway_policies().used_by(self.gateway_namespace);
         self.charges.admit(self.state, item, bytes)
     }
-
-    fn restricts_addresses(&self, positions: &[u32]) -> bool {
-        positions
-            .iter()
-            .any(|position| restricts_addresses(&self.messages[*position as usize]))
-    }
 }
 
 /// Whether the policies of an Istio Gateway have a restriction that only a listener can enforce for this server.
@@ -293,10 +287,6 @@ pub(super) fn add_route_policies(
             }
         };
         rule.policies.extend(&shared);
-        if table.restricts_addresses(&rule.policies) {
-            let kind = Some(wire::http_filter::Kind::Restricted(()));
-            rule.filters.push(wire::HttpFilter { kind });
-        }
     }
     route.policies = table.messages;
 }

@@ -587,6 +587,9 @@ impl Resolver for GatewayResolver<'_> {
         {
             // The backend terminates the client's own TLS.
             policy.tls = None;
+            if let Some(header) = &mut policy.proxy_protocol {
+                header.tls = None;
+            }
         }
         if destination
             .traffic_policy

@@ -20,7 +20,6 @@ use linkerd_policy::{
     Authentication, Authorization, DefaultPolicy, Defaults, IdentityMatch, NamespacePolicies,
     Network, Policies, Reference, Source, Workload, WorkloadKind,
 };
-use proto::{OUTDATED_WAYPOINT_POLICY, waypoint};
 
 use self::waypoints::{WaypointPorts, entry_waypoint_ports, waypoint_ports};
 use super::workload::is_enrolled;
@@ -65,8 +64,6 @@ pub(crate) struct InboundPolicies {
     references: Links<NamespacedName, NamespacedName>,
     /// Those of these pods that are captured.
     captured: Links<NamespacedName, NamespacedName>,
-    /// The referenced policies that admit each waypoint.
-    by_waypoint: Links<NamespacedName, NamespacedName>,
     /// The referenced policies of each Server.
     by_server: Links<NamespacedName, NamespacedName>,
 }
@@ -119,8 +116,6 @@ impl InboundPolicies {
                 .shared
                 .get_key_value(&name)
                 .map_or(name, |(shared, _)| shared.clone());
-            self.by_waypoint
-                .set(&name, policy.waypoints.iter().cloned(), work);
             if let Source::Server(server) = &policy.source {
                 let server = NamespacedName::new(pod.namespace.clone(), server.as_str());
                 self.by_server.set(&name, [server], work);
@@ -145,7 +140,6 @@ impl InboundPolicies {
             .iter()
             .filter(|name| !self.references.contains_key(*name))
         {
-            self.by_waypoint.set(name, [], work);
             self.by_server.set(name, [], work);
             self.shared.set(name, None, work);
         }
@@ -486,20 +480,5 @@ fn admit_waypoint(state: &State, waypoint: &NamespacedName) -> Option<Authorizat
         },
         networks: Network::all(),
         authentication: Authentication::Identities(identities.collect()),
-    })
-}
-
-/// If pods admit a waypoint, the policy that stops its instances of a release that would not enforce their rules.
-pub(crate) fn outdated_waypoint_policy(
-    state: &State,
-    waypoint: &NamespacedName,
-) -> Option<waypoint::Policy> {
-    let is_admitted = state.linkerd.policies.by_waypoint.contains_key(waypoint);
-    is_admitted.then(|| waypoint::Policy {
-        namespace: waypoint.namespace.to_string(),
-        name: OUTDATED_WAYPOINT_POLICY.to_owned(),
-        action: waypoint::PolicyAction::Deny.into(),
-        rules: vec![waypoint::PolicyRule::default()],
-        ..waypoint::Policy::default()
     })
 }

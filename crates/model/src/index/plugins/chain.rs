@@ -20,8 +20,17 @@ use crate::object::NamespacedName;
 pub(crate) struct PluginChain {
     /// The valid ones, in the order in which they see a request.
     pub(crate) references: Vec<wire::PluginReference>,
-    /// One for each fail-closed plugin. Those of invalid plugins come last, because a later block replaces an earlier one.
+    /// One for each invalid fail-closed plugin. The wider ones come last, because a later block replaces an earlier one.
     pub(crate) blocks: Vec<TrafficBlock>,
+}
+
+impl PluginChain {
+    /// Whether no traffic may skip it.
+    pub(crate) fn fails_closed(&self) -> bool {
+        let mut strategies = self.references.iter().map(|plugin| plugin.fail_strategy());
+        !self.blocks.is_empty()
+            || strategies.any(|strategy| strategy != wire::FailStrategy::FailOpen)
+    }
 }
 
 /// The ports that a plugin applies to at one kind of proxy.
@@ -128,8 +137,7 @@ fn ordered_chain(
         let Some(ports) = ports_of(plugin) else {
             continue;
         };
-        let is_run = plugin.module.is_ok() && !state.plugins.objects.is_excess(id);
-        if is_run {
+        if plugin.module.is_ok() && !state.plugins.objects.is_excess(id) {
             chain.references.push(wire::PluginReference {
                 name: id.to_string(),
                 ports: ports.iter().copied().map(u32::from).collect(),
@@ -137,23 +145,19 @@ fn ordered_chain(
                 r#type: plugin.layer.into(),
                 fail_strategy: plugin.fail_strategy.into(),
             });
-        }
-
-        if plugin.fail_strategy != wire::FailStrategy::FailOpen {
-            let cause = if is_run { "" } else { " because it is invalid" };
+        } else if plugin.fail_strategy != wire::FailStrategy::FailOpen {
             chain.blocks.push(TrafficBlock {
                 kind: id.kind.as_str(),
                 name: id.name.clone(),
                 reason: match &plugin.guard {
                     Some(guard) => format!("{} {}: {guard}", id.kind, id.name),
                     None => format!(
-                        "{} {} is not run{cause}, and its failStrategy blocks all traffic without it",
+                        "{} {} is not run because it is invalid, and its failStrategy blocks all traffic without it",
                         id.kind, id.name
                     ),
                 },
                 ports: ports.clone(),
                 requests_only: plugin.layer == wire::PluginType::Http,
-                without_plugins: is_run,
             });
         }
     }
@@ -166,10 +170,7 @@ fn ordered_chain(
         ),
         ports: Vec::new(),
         requests_only: false,
-        without_plugins: false,
     }));
-    chain
-        .blocks
-        .sort_by_key(|block| (!block.without_plugins, !block.requests_only));
+    chain.blocks.sort_by_key(|block| !block.requests_only);
     chain
 }

@@ -12,6 +12,7 @@ use proto::waypoint as wire;
 use super::budget::{admit_groups, admit_rules};
 use super::callers::is_peer_only;
 use super::peer_authentication::mtls_policy_name;
+use super::request_authentication::closing_policies;
 use super::targets::{gateways_of_target, policy_namespaces, resolve_targets};
 use crate::index::budget::Charges;
 use crate::index::derived::{Derived, Resource};
@@ -303,14 +304,16 @@ pub(crate) fn policy_names(state: &State, namespace: &str, labels: &Labels) -> V
     names
 }
 
-/// The AuthorizationPolicies for ztunnels whose selector matches a workload.
+/// The policies for ztunnels whose selector matches a workload.
 pub(crate) fn selecting_policies<'s>(
     state: &'s State,
     namespace: &'s str,
     labels: &'s Labels,
 ) -> impl Iterator<Item = &'s NamespacedName> {
     let selectors = &state.policy.authorizations.selectors;
-    policy_namespaces(state, namespace).flat_map(|namespace| selectors.selecting(namespace, labels))
+    policy_namespaces(state, namespace)
+        .flat_map(|namespace| selectors.selecting(namespace, labels))
+        .chain(closing_policies(state, namespace, labels))
 }
 
 /// The authorization policies that apply to a target.

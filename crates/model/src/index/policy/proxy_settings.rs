@@ -11,7 +11,6 @@ use crate::index::derived::{Derived, Resource};
 use crate::index::engine::Derivation;
 use crate::index::ingress::gateway::is_ingress;
 use crate::index::ingress::policies::add_gateway_policies;
-use crate::index::linkerd::policy::outdated_waypoint_policy;
 use crate::index::plugins::chain::plugins_for_all_traffic;
 use crate::index::state::State;
 use crate::index::workloads::hosts::provider_namespace;
@@ -46,9 +45,7 @@ impl Derivation for ProxySettings {
             TargetKey::Gateway(name.clone()),
             TargetKey::GatewayClass(class),
         ];
-        let outdated = outdated_waypoint_policy(state, name);
         let mut policies = RequestPolicies::of_targets(state, &targets);
-        policies.authorization.extend(&outdated);
         let plugins = plugins_for_all_traffic(state, name);
 
         let config = state.mesh_config();

@@ -8,12 +8,13 @@ use std::time::UNIX_EPOCH;
 use kinds::ProblemKind;
 use kinds::{Kind, ObjectKey};
 use prost::Message as _;
+use proto::security::{Action, Authorization, Rule, Scope};
 use proto::waypoint as wire;
 
-use super::targets::{join_problems, resolve_targets};
-use crate::index::derived::Derived;
-use crate::index::engine::{Derivation, Links, Priority, ScopeIndex, Table, Work};
-use crate::index::ingress::policies::gateway_accepted;
+use super::targets::{join_problems, policy_namespaces, resolve_targets};
+use crate::index::derived::{Derived, Resource};
+use crate::index::engine::{Derivation, Links, Priority, ScopeIndex, SelectorIndex, Table, Work};
+use crate::index::ingress::policies::{gateway_accepted, selects_only_gateways};
 use crate::index::state::{Change, Component, State};
 use crate::input::istio::authorization_policy::status::{unless_invalid, waypoint_accepted};
 use crate::input::istio::request_authentication::{
@@ -21,7 +22,7 @@ use crate::input::istio::request_authentication::{
 };
 use crate::input::istio::selector::WorkloadScope;
 use crate::input::istio::target_refs::{TargetKey, valid_keys};
-use crate::object::{NamespacedName, Problem};
+use crate::object::{Labels, NamespacedName, Problem};
 use crate::status::{self, Verdict};
 
 /// How many JWKS are fetched for one namespace. Each has at most 256 KiB.
@@ -32,6 +33,8 @@ const MAX_SOURCES_PER_NAMESPACE: usize = 128;
 pub(crate) struct RequestAuthentications {
     objects: Table<NamespacedName, Authentication>,
     pub(crate) gateway_scopes: ScopeIndex<NamespacedName>,
+    /// Of those that require a token, by the name of their [`closing_policy`].
+    closing_selectors: SelectorIndex,
     by_target: Links<TargetKey, NamespacedName>,
     /// The sources of a namespace that are over its limit.
     refused: Table<Arc<str>, BTreeSet<JwksSource>>,
@@ -217,6 +220,12 @@ impl Component for RequestAuthentications {
             scope.map(WorkloadScope::labels),
             change.work,
         );
+        let closing = scope.filter(|_| after.as_ref().is_some_and(|object| object.requires_token));
+        self.closing_selectors.set(
+            &closing_name(change.name),
+            closing.and_then(WorkloadScope::selector),
+            change.work,
+        );
         self.objects.set(change.name, after, change.work);
         change
             .work
@@ -225,6 +234,44 @@ impl Component for RequestAuthentications {
             .work
             .ensure(RefusedSources(Arc::clone(&change.name.namespace)));
     }
+}
+
+fn closing_name(authentication: &NamespacedName) -> NamespacedName {
+    let name = format!("{}{}", proto::REQUIRED_TOKEN_PREFIX, authentication.name);
+    NamespacedName::new(Arc::clone(&authentication.namespace), name)
+}
+
+/// Denies all connections to workloads that require a token, which ztunnel cannot check. Gateways ignore it.
+fn closing_policy(
+    state: &State,
+    authentication: &NamespacedName,
+    scope: &WorkloadScope,
+) -> Resource {
+    let name = closing_name(authentication);
+    let scope = match scope {
+        WorkloadScope::Selected(_) => Scope::WorkloadSelector,
+        WorkloadScope::All if *name.namespace == *state.root_namespace() => Scope::Global,
+        WorkloadScope::All => Scope::Namespace,
+    };
+    let policy = Authorization {
+        name: name.name.to_string(),
+        namespace: name.namespace.to_string(),
+        scope: scope.into(),
+        action: Action::Deny.into(),
+        rules: vec![Rule::default()],
+        ..Authorization::default()
+    };
+    Resource::authorization(&name, &policy)
+}
+
+/// The names of the [`closing_policy`]s whose selector matches a workload.
+pub(super) fn closing_policies<'s>(
+    state: &'s State,
+    namespace: &'s str,
+    labels: &'s Labels,
+) -> impl Iterator<Item = &'s NamespacedName> {
+    let selectors = &state.policy.authentications.closing_selectors;
+    policy_namespaces(state, namespace).flat_map(|namespace| selectors.selecting(namespace, labels))
 }
 
 /// The JWKS sources of a namespace that are over its limit: the last ones, by the name of their object.
@@ -325,7 +372,10 @@ impl Derivation for AuthenticationStatus {
 
         let is_for_workloads =
             targets.is_empty() || matches!(config.scope, Some(WorkloadScope::Selected(_)));
-        if is_for_workloads && at_gateways.is_none() {
+        let closed = config.scope.as_ref().filter(|_| config.requires_token);
+        if closed.is_some_and(|scope| !selects_only_gateways(state, &self.0.namespace, scope)) {
+            problems.insert(0, Problem::new("spec", CLOSES_WORKLOADS));
+        } else if is_for_workloads && at_gateways.is_none() {
             problems.insert(
                 0,
                 Problem::new("spec", NOT_ENFORCED).of_kind(ProblemKind::NoEffect),
@@ -347,6 +397,7 @@ impl Derivation for AuthenticationStatus {
             conditions.map(|condition| unless_invalid(condition, config.invalid.as_deref()));
         Some(Derived {
             problems,
+            resources: Vec::from_iter(closed.map(|scope| closing_policy(state, &self.0, scope))),
             ..Derived::from_conditions(conditions)
         })
     }
@@ -354,6 +405,9 @@ impl Derivation for AuthenticationStatus {
 
 const NOT_ENFORCED: &str = "applies to workloads, but ztunnel cannot see JWTs, so it is not enforced; \
                             use targetRefs to attach it to a waypoint";
+
+const CLOSES_WORKLOADS: &str = "requires a token of workloads, but ztunnel cannot see JWTs, so it denies all connections to them; \
+                                use targetRefs to attach it to a waypoint or gateway";
 
 #[cfg(test)]
 mod tests {

@@ -206,7 +206,7 @@ impl PolicySource {
 
         // The caller does not run the plugins of another waypoint.
         let plugins = plugins_at_waypoint(state, Some(&backend.target()), waypoint);
-        if !plugins.blocks.is_empty() {
+        if plugins.fails_closed() {
             return None;
         }
         Some(Self {

@@ -363,8 +363,7 @@ pub(crate) fn resolve_at_gateway(
     Ok(resolved)
 }
 
-/// With a PROXY header, the policy's own `tls` only makes older proxies refuse.
-fn originates_tls(policy: &wire::TrafficPolicy) -> bool {
+pub(super) fn originates_tls(policy: &wire::TrafficPolicy) -> bool {
     match &policy.proxy_protocol {
         Some(header) => header.tls.is_some(),
         None => policy.tls.is_some(),

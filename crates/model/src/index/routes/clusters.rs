@@ -11,6 +11,7 @@ use kinds::{Kind, ObjectKey};
 use prost::Message as _;
 use proto::waypoint as wire;
 
+use super::backends::originates_tls;
 use super::destination_rule::DestinationPort;
 use super::waypoint::WaypointService;
 use crate::index::budget::{Charges, Item};
@@ -261,7 +262,7 @@ impl<'a> Callee<'a> {
 fn allows_plaintext(state: &State, destination: DestinationPort<'_>) -> bool {
     let policy = destination.traffic_policy(state);
     policy.is_ok_and(|policy| {
-        policy.is_none_or(|policy| policy.tls.is_none() && !policy.requires_mesh_tls)
+        policy.is_none_or(|policy| !originates_tls(&policy) && !policy.requires_mesh_tls)
     })
 }
 

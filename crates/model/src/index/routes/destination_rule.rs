@@ -444,10 +444,7 @@ impl<'a> DestinationPort<'a> {
         // Istio's waypoint ignores the mode for its own services. A BackendTLSPolicy replaces it.
         policy.requires_mesh_tls &= !self.is_served && policy.tls.is_none();
         if let Some(header) = &mut policy.proxy_protocol {
-            header.tls = policy.tls.replace(wire::Tls {
-                server_name: "this version does not support the PROXY protocol".to_owned(),
-                ..wire::Tls::default()
-            });
+            header.tls = policy.tls.take();
         }
         Ok(policy)
     }

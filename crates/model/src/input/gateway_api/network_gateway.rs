@@ -23,7 +23,7 @@ pub(crate) struct NetworkGateway {
     pub role: GatewayRole,
     /// The linked cluster behind a remote gateway, if it names one.
     pub cluster: Option<String>,
-    /// Whether it relays to the endpoint that a client names. Istio's, and those of earlier releases, pick any.
+    /// Whether it relays to the endpoint that a client names. Istio's picks any.
     pub selects_endpoints: bool,
 }
 

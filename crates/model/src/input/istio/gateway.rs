@@ -534,7 +534,7 @@ fn termination(tls: &api::ServerTls, warnings: &mut Vec<Problem>) -> Result<Term
     })
 }
 
-/// The settings of `ISTIO_MUTUAL`. A proxy that does not know them finds no certificate, and refuses all clients.
+/// The settings of `ISTIO_MUTUAL`.
 pub(crate) fn mesh_tls(subject_alt_names: Vec<String>) -> wire::ServerTls {
     wire::ServerTls {
         mesh_certificates: true,

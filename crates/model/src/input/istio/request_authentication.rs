@@ -1,7 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Translates a RequestAuthentication into JWT validation rules for waypoints and gateways.
 //!
-//! ztunnel cannot see JWTs, so only gateways enforce a resource that selects workloads. An unusable
+//! ztunnel cannot see JWTs, so only gateways enforce a resource that selects workloads. If it requires a token, ztunnel
+//! denies all connections to the other workloads. An unusable
 //! rule rejects the tokens of its issuer. A misspelt or misplaced key or an invalid value denies every request to the
 //! targets: otherwise the waypoint might miss a token that it should reject, or forward a forged claim header.
 
@@ -11,6 +12,7 @@ use std::sync::Arc;
 use std::time::{Duration, SystemTime};
 
 use http::HeaderName;
+use kinds::JwtPresence;
 use proto::waypoint as wire;
 
 use crate::input::istio::defects::DefectReport;
@@ -28,6 +30,8 @@ pub struct Authentication {
     pub targets: Vec<Target>,
     /// The gateways that it selects as workloads.
     pub(crate) scope: Option<WorkloadScope>,
+    /// Whether a rule has a `presence` other than `OPTIONAL`.
+    pub(crate) requires_token: bool,
     /// The JWT rules.
     pub rules: Vec<JwtRule>,
     /// The problems to report in its status.
@@ -156,12 +160,14 @@ pub fn translate(
         targets = vec![Target::namespace(namespace)];
     }
     let scope = gateway_scope(spec.selector.as_ref(), references);
+    let requires_token = spec.jwt_rules.iter().any(is_required);
     if defects.is_serious() {
         let reported = problems.clone();
         let effect = "waypoints deny every request that it may apply to";
         let value = Authentication {
             targets,
             scope,
+            requires_token,
             rules: Vec::new(),
             problems: reported,
             invalid: Some(defects.report(effect, &mut problems)),
@@ -186,6 +192,7 @@ pub fn translate(
         value: Authentication {
             targets,
             scope,
+            requires_token,
             rules,
             problems: reported,
             invalid: None,
@@ -195,8 +202,9 @@ pub fn translate(
     }
 }
 
-/// A rule field that Istio's control plane also ignores.
-const PRESENCE: &str = "presence";
+fn is_required(rule: &kinds::JwtRule) -> bool {
+    !matches!(rule.presence, None | Some(JwtPresence::Optional))
+}
 
 fn find_defects(object: &kinds::RequestAuthentication) -> DefectReport {
     let spec = &object.spec;
@@ -210,10 +218,8 @@ fn find_defects(object: &kinds::RequestAuthentication) -> DefectReport {
         &mut defects,
     );
     for (index, rule) in spec.jwt_rules.iter().enumerate() {
-        let unknown = rule.unknown_fields.iter();
-        let unknown = unknown.filter(|(key, _)| *key != PRESENCE);
         let path = format!("spec.jwtRules[{index}]");
-        defects.add_unknown(&path, unknown);
+        defects.add_unknown(&path, &rule.unknown_fields);
         add_invalid_values(rule, &path, &mut defects);
     }
     defects
@@ -228,6 +234,12 @@ fn add_invalid_values(rule: &kinds::JwtRule, path: &str, defects: &mut DefectRep
             defects.add_invalid(path, "has neither issuer nor jwksUri")
         }
         _ => {}
+    }
+    if let Some(JwtPresence::Unknown(text)) = &rule.presence {
+        defects.add_invalid(
+            format!("{path}.presence"),
+            &format!("{text:?} is neither OPTIONAL nor REQUIRED"),
+        );
     }
     let headers = rule.from_headers.iter().map(|header| &header.name);
     let claims = rule.output_claim_to_headers.iter();
@@ -261,12 +273,6 @@ fn translate_rule(
     problems: &mut Vec<Problem>,
 ) -> JwtRule {
     let mut errors = Vec::new();
-    if spec.unknown_fields.contains_key(PRESENCE) {
-        problems.push(Problem::new(
-            format!("{path}.{PRESENCE}"),
-            "is ignored: use an AuthorizationPolicy to require a token",
-        ));
-    }
     let timeout = match spec.timeout.as_deref().map(istio_duration) {
         None => DEFAULT_FETCH_TIMEOUT,
         Some(Ok(timeout)) if !timeout.is_zero() && timeout <= MAX_FETCH_TIMEOUT => timeout,
@@ -351,6 +357,7 @@ fn translate_rule(
         no_keys: no_keys.unwrap_or_default(),
         keys_source: jwks_source.as_ref().map(JwksSource::id).unwrap_or_default(),
         keys_read_at: 0,
+        required: is_required(spec),
         headers,
         params: spec.from_params.clone(),
         cookies: spec.from_cookies.clone(),

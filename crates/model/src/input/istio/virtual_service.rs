@@ -7,7 +7,7 @@
 mod actions;
 mod cors;
 mod delegation;
-pub(crate) mod headers;
+mod headers;
 mod l4;
 pub(crate) mod lint;
 mod matching;

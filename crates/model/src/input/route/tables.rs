@@ -93,8 +93,6 @@ pub(crate) struct TrafficBlock {
     pub ports: Vec<u16>,
     /// Whether only HTTP requests are blocked, and other connections are not.
     pub requests_only: bool,
-    /// Whether it stands in for a valid plugin, and applies only at proxies that do not know plugins.
-    pub without_plugins: bool,
 }
 
 impl TrafficBlock {
@@ -104,7 +102,7 @@ impl TrafficBlock {
             why: self.reason,
             ports: self.ports.into_iter().map(u32::from).collect(),
             requests_only: self.requests_only,
-            without_plugins: self.without_plugins,
+            ..wire::Closure::default()
         }
     }
 
@@ -154,14 +152,7 @@ impl TrafficBlock {
                 }],
             });
         }
-        let tables = std::mem::replace(&mut port.tables, vec![table]);
-        match self.without_plugins {
-            true => drop(
-                port.with_plugins
-                    .get_or_insert(wire::RouteTables { tables }),
-            ),
-            false => port.with_plugins = None,
-        }
+        port.tables = vec![table];
     }
 }
 
@@ -175,8 +166,7 @@ pub(crate) fn service_config(
             number: port.port.into(),
             protocol: protocol.into(),
             tables: port_tables(service, port, protocol, resolver),
-            traffic_policy: None,
-            with_plugins: None,
+            ..wire::Port::default()
         };
         match resolver.policy(service, port.port) {
             Ok(policy) => message.traffic_policy = policy,
@@ -187,7 +177,6 @@ pub(crate) fn service_config(
                     reason: error.message,
                     ports: Vec::new(),
                     requests_only: false,
-                    without_plugins: false,
                 };
                 block.apply_to_port(&mut message);
             }

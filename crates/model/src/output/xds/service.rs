@@ -98,7 +98,7 @@ pub(crate) fn host(host: EntryHost<'_>, input: ServiceInput<'_>) -> wire::Servic
     } = host;
     let exported = entry.export_to.iter().flatten();
     let export_to: Vec<String> = exported.cloned().collect();
-    // Proxies that do not know `service_entry` can still hide an entry from other namespaces.
+    // Istio's ztunnel does not know `service_entry`, but can still hide an entry from other namespaces.
     let is_private = visibility == Visibility::Namespace || export_to == [&*input.name.namespace];
     let load_balancing = match entry.resolution {
         Resolution::Passthrough => Some(wire::LoadBalancing {

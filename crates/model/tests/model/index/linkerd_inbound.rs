@@ -489,27 +489,6 @@ fn routes_fail_closed_and_say_so_until_the_service_has_a_waypoint() {
         [client("a"), client("gate")].map(|client| served.ztunnel(client, 8080)),
         [Outcome::Denied, Outcome::Allowed]
     );
-    // A waypoint of an earlier release would not enforce the routes.
-    let mut settings = changes
-        .resources
-        .iter()
-        .filter(|change| change.key.kind == ResourceType::Waypoint);
-    let settings = proto::waypoint::Waypoint::decode(
-        settings
-            .next()
-            .and_then(|change| change.content.body().cloned())
-            .expect("settings"),
-    );
-    let settings = settings.expect("valid settings");
-    let blocking =
-        l7_rules::authz::rbac::Policy::compile(&settings.policies[0]).expect("a valid policy");
-    assert_eq!(blocking.action(), l7_rules::authz::rbac::Action::Deny);
-    assert!(
-        l7_rules::settings::Settings::compile(&settings)
-            .expect("valid")
-            .policies
-            .is_empty()
-    );
 }
 
 #[test]

@@ -83,12 +83,7 @@ fn uses_tls(cluster: &Cluster, proxy: &str, caller: &str) -> Result<bool, Cluste
         port: 80,
         subset: "",
     };
-    Ok(all
-        .find("bank", name, caller)?
-        .ok_or(ClusterError::Missing)?
-        .policy
-        .tls
-        .is_some())
+    Ok(all.find("bank", name, caller)?.policy.tls.is_some())
 }
 
 #[test]

@@ -427,10 +427,7 @@ fn an_unread_secret_trusts_only_the_stored_authorities() {
 fn the_credentials_revocation_list_counts_beside_a_separate_ca() {
     let list = "-----BEGIN X509 CRL-----";
     let (_, validation) = with_stored_authorities(&format!("own\n{list}"), Some("separate"));
-    assert_eq!(
-        validation.authorities_with_crls,
-        format!("separate\n{list}")
-    );
+    assert_eq!(validation.authorities, format!("separate\n{list}"));
 }
 
 #[test]

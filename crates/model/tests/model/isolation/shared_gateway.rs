@@ -684,7 +684,7 @@ fn only_the_operator_frees_a_host_from_the_address_list_of_its_wildcard() {
         let gateway = cluster
             .decoded::<wire::Gateway>(ResourceType::Gateway)
             .remove(0);
-        let mut listeners = gateway.restricted_listeners.iter();
+        let mut listeners = gateway.listeners.iter();
         let listener = listeners
             .find(|listener| listener.hostname == PAY)
             .expect("a listener");

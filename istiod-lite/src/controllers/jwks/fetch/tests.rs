@@ -340,7 +340,13 @@ async fn a_failed_fetch_is_retried_until_it_succeeds() {
         tokio::sync::watch::channel([("shop".into(), [source.clone()].into())].into());
     let (sender, mut updates) = tokio::sync::mpsc::channel(1);
     let (_shutdown, drain) = ops::shutdown::channel();
-    let task = tokio::spawn(super::super::run(wanted_rx, sender, fetcher(), drain));
+    let task = tokio::spawn(super::super::run(
+        wanted_rx,
+        Default::default(),
+        sender,
+        fetcher(),
+        drain,
+    ));
     let first = updates.recv().await.unwrap();
     assert_eq!(
         first,
@@ -370,7 +376,13 @@ async fn a_fetch_that_panics_is_retried() {
         tokio::sync::watch::channel([("shop".into(), [source.clone()].into())].into());
     let (sender, mut updates) = tokio::sync::mpsc::channel(1);
     let (_shutdown, drain) = ops::shutdown::channel();
-    tokio::spawn(super::super::run(wanted_rx, sender, fetcher, drain));
+    tokio::spawn(super::super::run(
+        wanted_rx,
+        Default::default(),
+        sender,
+        fetcher,
+        drain,
+    ));
     for expected in [Err("the fetch panicked".into()), Ok(KEYS.into())] {
         let update = timeout(Duration::from_secs(60), updates.recv()).await;
         assert_eq!(update.unwrap(), Some((source.clone(), expected)));

@@ -1,9 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Adds the policies of a gateway and of its listeners to its Gateway resource.
 
-use std::borrow::Cow;
 use std::collections::{BTreeMap, BTreeSet};
-use std::mem;
 
 use kinds::Kind;
 use proto::waypoint as wire;
@@ -15,7 +13,6 @@ use crate::index::ingress::istio_listeners::host_pattern;
 use crate::index::ingress::listeners::ResolvedGateway;
 use crate::index::ingress::workload::{GatewayWorkload, deployment_of};
 use crate::index::state::State;
-use crate::input::gateway_api::pem_files::CRL_HEADER;
 use crate::input::gateway_policy::restricts_addresses;
 use crate::object::NamespacedName;
 
@@ -180,34 +177,5 @@ fn add_revocation_lists(
 
     if !is_complete {
         validation.authorities.clear();
-    } else if validation.authorities.contains(CRL_HEADER) {
-        validation.authorities_with_crls = mem::take(&mut validation.authorities);
     }
-}
-
-/// The resource with the listeners of restricted ports in the field that older proxies do not read.
-pub(in crate::index::ingress) fn as_sent(message: &wire::Gateway) -> Cow<'_, wire::Gateway> {
-    if !message.policies.iter().any(restricts_addresses) {
-        return Cow::Borrowed(message);
-    }
-    let bound_port = |listener: &wire::Listener| match listener.target_port {
-        0 => listener.port,
-        port => port,
-    };
-    let is_restricted = |listener: &&wire::Listener| {
-        let mut positions = listener.policies.iter().chain(&message.common_policies);
-        positions.any(|position| restricts_addresses(&message.policies[*position as usize]))
-    };
-    let ports: BTreeSet<_> = message
-        .listeners
-        .iter()
-        .filter(is_restricted)
-        .map(bound_port)
-        .collect();
-
-    let mut sent = message.clone();
-    let all = mem::take(&mut sent.listeners).into_iter();
-    (sent.restricted_listeners, sent.listeners) =
-        all.partition(|listener| ports.contains(&bound_port(listener)));
-    Cow::Owned(sent)
 }

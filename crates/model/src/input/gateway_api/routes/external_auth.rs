@@ -15,6 +15,24 @@ const MAX_BODY_BYTES: u32 = 1 << 20;
 /// The API has no field for it.
 const TIMEOUT: Duration = Duration::from_secs(10);
 
+/// `allowedResponseHeaders` must not list these, because they could smuggle a request.
+const CONTROL_HEADERS: [&str; 14] = [
+    "authority",
+    "connection",
+    "content-length",
+    "expect",
+    "host",
+    "http2-settings",
+    "keep-alive",
+    "proxy-authenticate",
+    "proxy-authorization",
+    "proxy-connection",
+    "te",
+    "trailer",
+    "transfer-encoding",
+    "upgrade",
+];
+
 pub(super) fn parse(
     spec: &kinds::ExternalAuthFilter,
     at: &str,
@@ -79,6 +97,23 @@ fn http(spec: &kinds::HttpAuthConfig, at: &str, errors: &mut RouteErrors) -> wir
             format!("{at}.path"),
             format!("{path:?} is not a valid path"),
         );
+    }
+
+    for (position, name) in spec
+        .allowed_response_headers
+        .iter()
+        .take(MAX_HEADERS)
+        .enumerate()
+    {
+        if CONTROL_HEADERS
+            .iter()
+            .any(|control| control.eq_ignore_ascii_case(name))
+        {
+            errors.add(
+                format!("{at}.allowedResponseHeaders[{position}]"),
+                format!("{name:?} is a control header, and must not be copied"),
+            );
+        }
     }
 
     let mut patterns = |names: &[String], field: &str| {

@@ -10,7 +10,6 @@ use proto::waypoint as wire;
 use proto::waypoint::{http_filter, path_rewrite};
 
 use super::{external_auth, matching};
-use crate::input::istio::virtual_service::headers::released_parts;
 use crate::input::kubernetes::service::port_number;
 use crate::input::route::{BackendRef, ErrorReason, Filter, Route, RouteErrors, reference, values};
 use crate::object::Problem;
@@ -284,8 +283,6 @@ fn take_formats(headers: &mut Vec<wire::Header>) -> Vec<wire::HeaderTemplate> {
     });
     let template = |wire::Header { name, value }| wire::HeaderTemplate {
         name,
-        parts: released_parts(&format::parse(&value, Use::Header, values::check_regex))
-            .unwrap_or_default(),
         format: value,
     };
     formats.map(template).collect()

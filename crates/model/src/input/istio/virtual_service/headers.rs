@@ -9,7 +9,6 @@ use std::collections::BTreeMap;
 use attributes::format::{self, Piece, Use};
 use kinds::virtual_service as vs;
 use proto::waypoint as wire;
-use proto::waypoint::header_template::{Part, Variable, part};
 use proto::waypoint::http_filter::Kind;
 
 use crate::input::gateway_api::routes::filters::Side;
@@ -131,9 +130,8 @@ fn modifier(
             (_, Some(variable)) => warnings.add(at, format!("is ignored: {variable}")),
             ([], None) => {}
             ([Piece::Text(text)], None) => change.literals.push(text.clone()),
-            (pieces, None) => change.templates.push(wire::HeaderTemplate {
+            (_, None) => change.templates.push(wire::HeaderTemplate {
                 name: change.name.clone(),
-                parts: released_parts(pieces).unwrap_or_default(),
                 format: value.to_owned(),
             }),
         }
@@ -156,60 +154,4 @@ fn modifier(
         }
     }
     modifier
-}
-
-/// A value as proxies of release 0.2 take it. `None` if they lack one of its variables.
-pub(crate) fn released_parts(pieces: &[Piece<'_>]) -> Option<Vec<Part>> {
-    let kind = |piece: &Piece<'_>| match piece {
-        Piece::Text(text) => Some(part::Kind::Text(text.clone())),
-        Piece::Variable { text, .. } => match text.split_once('(') {
-            Some(("REQ" | "REQUEST_HEADER", argument)) => {
-                let name = argument.strip_suffix(')')?.to_ascii_lowercase();
-                let is_header = values::is_token(&name)
-                    || super::matching::PSEUDO_HEADERS.contains(&name.as_str());
-                is_header.then_some(part::Kind::RequestHeader(name))
-            }
-            _ => Variable::from_str_name(&text.replacen("_DIRECT_", "_", 1))
-                .map(|variable| part::Kind::Variable(variable.into())),
-        },
-        Piece::Unsupported(_) => None,
-    };
-    let parts = pieces.iter().map(|piece| {
-        Some(Part {
-            kind: Some(kind(piece)?),
-        })
-    });
-    parts.collect()
-}
-
-#[cfg(test)]
-mod tests {
-    use super::*;
-
-    #[test]
-    fn a_released_proxy_gets_only_the_variables_that_it_knows() {
-        let render = |value| {
-            let show = |part: &Part| match part.kind.clone().unwrap() {
-                part::Kind::Text(text) => text,
-                part::Kind::RequestHeader(name) => format!("<{name}>"),
-                part::Kind::Variable(number) => {
-                    format!("<{}>", Variable::try_from(number).unwrap().as_str_name())
-                }
-            };
-            let parts = released_parts(&format::parse(value, Use::Header, check_regex));
-            parts.map(|parts| parts.iter().map(show).collect::<String>())
-        };
-        for (value, expected) in [
-            ("1%%%PROTOCOL%%REQ(:PATH)%b", Some("1%<PROTOCOL><:path>b")),
-            (
-                "%DOWNSTREAM_DIRECT_REMOTE_PORT%",
-                Some("<DOWNSTREAM_REMOTE_PORT>"),
-            ),
-            ("t=%START_TIME(%s.%3f)%", None),
-            ("%REQ(a):10%", None),
-            ("%REQ(a?b)%", None),
-        ] {
-            assert_eq!(render(value).as_deref(), expected, "{value}");
-        }
-    }
 }

@@ -13,7 +13,7 @@ use crate::input::route::{RouteErrors, re2, values};
 
 const MAX_TEXT: usize = 4096;
 const MAX_VALUES: usize = 64;
-pub(super) const PSEUDO_HEADERS: [&str; 4] = [":authority", ":method", ":path", ":scheme"];
+const PSEUDO_HEADERS: [&str; 4] = [":authority", ":method", ":path", ":scheme"];
 
 /// Parses the matches of the rule at `at`.
 pub(super) fn parse(

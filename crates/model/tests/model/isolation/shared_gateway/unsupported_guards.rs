@@ -50,13 +50,7 @@ fn closed(cluster: &Cluster) -> Vec<String> {
     let settings = cluster
         .decoded::<wire::Waypoint>(ResourceType::Waypoint)
         .remove(0);
-    let mut closed = Vec::from_iter(
-        settings
-            .closures
-            .iter()
-            .any(|closure| !closure.without_plugins)
-            .then(|| "gateway".to_owned()),
-    );
+    let mut closed = Vec::from_iter(settings.closures.first().map(|_| "gateway".to_owned()));
     for route in cluster.decoded::<wire::GatewayRoute>(ResourceType::GatewayRoute) {
         if let Some(wire::gateway_route::Route::Http(route)) = route.route
             && route.rules.iter().any(|rule| !rule.invalid.is_empty())

@@ -1,18 +1,24 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Hides credentials in the headers and URIs of a tapped request.
+//! Hides credentials in the headers and URIs that access logs, spans, metrics and taps show of a request.
 //!
 //! A value is hidden if its name suggests a credential, if a RequestAuthentication reads tokens from that name, or if
-//! it looks like a JWT, an HTTP authentication value or a URL with user information.
+//! it looks like a JWT, an HTTP authentication value or a URL with user information. So is one that has such a value
+//! inside its percent-encoding, as the return address of a login may.
 
+use std::borrow::Cow;
 use std::collections::BTreeMap;
 
-use http::HeaderMap;
+use http::header::{self, HeaderMap, HeaderName};
+use percent_encoding::percent_decode_str;
 
 const HIDDEN: &str = "[hidden]";
 
 /// The names and values that are shown of one header block, in bytes.
 const MAX_HEADER_BYTES: usize = 8 * 1024;
 const MAX_VALUE_BYTES: usize = 1024;
+
+/// Each redirect of a login may encode its return address once more. Text with more layers than this is hidden.
+const MAX_ENCODINGS: usize = 8;
 
 /// A name that contains one of these holds a credential.
 const NAME_PARTS: [&str; 14] = [
@@ -44,21 +50,42 @@ impl Credentials {
         self.0.extend(names.map(Box::from));
     }
 
-    fn is_credential(&self, name: &str, value: &str) -> bool {
+    fn is_token_name(&self, name: &str) -> bool {
+        self.0.iter().any(|known| known.eq_ignore_ascii_case(name))
+    }
+
+    fn suggests_credential(&self, name: &str) -> bool {
         let name = name.to_ascii_lowercase();
         let mut words = name.split(|c: char| !c.is_ascii_alphanumeric());
-        let scheme = value.split_once(' ').map_or("", |(scheme, _)| scheme);
-        self.0.iter().any(|known| known.eq_ignore_ascii_case(&name))
+        self.is_token_name(&name)
             || NAME_PARTS.iter().any(|part| name.contains(part))
             || words.any(|word| NAME_WORDS.contains(&word))
-            // Percent-encoding could disguise any name.
-            || name.contains('%')
-            || ["basic", "bearer"].iter().any(|known| known.eq_ignore_ascii_case(scheme))
-            || has_jwt(value)
+    }
+
+    /// Whether a path segment or a parameter has a credential once it is decoded.
+    fn has_credential(&self, text: &str) -> bool {
+        let Some(text) = decoded(text) else {
+            return true;
+        };
+        let is_credential = |parameter: &str| {
+            let mut pieces = parameter.rsplit('=');
+            pieces.next().is_some_and(is_authorization)
+                || pieces.any(|name| self.suggests_credential(name))
+        };
+        has_jwt(&text) || has_user(&text) || text.split(['?', '#', ';', '&']).any(is_credential)
     }
 
     /// A URI or a path, without user information and the values of credential parameters.
-    pub(crate) fn hide_in_uri(&self, uri: &str) -> String {
+    pub(crate) fn hide_in_uri<'u>(&self, uri: &'u str) -> Cow<'u, str> {
+        // Most paths have nothing that could hold one.
+        if !uri
+            .bytes()
+            .any(|byte| matches!(byte, b'=' | b'%' | b'@' | b' ' | b'+'))
+            && !has_jwt(uri)
+        {
+            return uri.into();
+        }
+
         let (base, parameters) = uri.split_at(uri.find(['?', '#', ';']).unwrap_or(uri.len()));
         // An authority follows two slashes, also in a URL that is part of a path or of a list.
         let mut follows_slashes = false;
@@ -70,7 +97,7 @@ impl Credentials {
             } else {
                 segment
             };
-            if has_jwt(segment) || has_user(segment) {
+            if self.has_credential(segment) {
                 HIDDEN
             } else {
                 segment
@@ -87,7 +114,7 @@ impl Credentials {
             self.push_parameters(in_path, &mut shown);
             self.push_parameters(query, &mut shown);
         }
-        shown
+        shown.into()
     }
 
     /// Only `&` certainly ends a value, so a credential is hidden up to the next one.
@@ -95,12 +122,14 @@ impl Credentials {
         for (index, pair) in parameters.split('&').enumerate() {
             *shown += if index > 0 { "&" } else { "" };
             // User information may contain the characters that end a part.
-            let has_user = has_user(pair);
+            let has_user = decoded(pair).is_none_or(|pair| has_user(&pair));
             for part in pair.split_inclusive(['?', '#', ';']) {
-                let (name, value) = part.split_once('=').unwrap_or(("", part));
-                let starts_url = has_user && decoded(value).contains("//");
-                if starts_url || self.is_credential(name, value) {
-                    shown.extend([&part[..part.len() - value.len()], HIDDEN]);
+                let starts_url = has_user && decoded(part).is_none_or(|part| part.contains("//"));
+                if starts_url || self.has_credential(part) {
+                    // What precedes the first `=` may itself be a token, or an encoded address.
+                    let name = part.find('=').map(|at| &part[..=at]);
+                    let name = name.filter(|name| !self.has_credential(&name[..name.len() - 1]));
+                    shown.extend([name.unwrap_or_default(), HIDDEN]);
                     break;
                 }
                 *shown += part;
@@ -108,17 +137,40 @@ impl Credentials {
         }
     }
 
-    /// The headers, with repeated values joined. `...` marks what exceeds the size limits.
+    /// A header that a log format or a tag asks for by name. Its author has chosen it, so that name is no ground for a guess.
+    pub(crate) fn hide_in_named_header<'v>(
+        &self,
+        name: &HeaderName,
+        value: &'v str,
+    ) -> Cow<'v, str> {
+        let is_secret = matches!(
+            *name,
+            header::AUTHORIZATION
+                | header::PROXY_AUTHORIZATION
+                | header::COOKIE
+                | header::SET_COOKIE
+        );
+        if is_secret || self.is_token_name(name.as_str()) || is_authorization(value) {
+            return HIDDEN.into();
+        }
+        match *name {
+            header::HOST => without_user(value).into(),
+            _ => self.hide_in_uri(value),
+        }
+    }
+
+    /// All headers, with repeated values joined. `...` marks what exceeds the size limits.
     pub(crate) fn hide_in_headers<'h>(&self, headers: &'h HeaderMap) -> BTreeMap<&'h str, String> {
         let mut shown = BTreeMap::<&str, String>::new();
         let mut size = 0;
         for (name, value) in headers {
-            let (name, value) = (name.as_str(), String::from_utf8_lossy(value.as_bytes()));
-            let mut value = match name {
-                _ if self.is_credential(name, &value) => HIDDEN.to_owned(),
-                "host" => without_user(&value).to_owned(),
-                _ => self.hide_in_uri(&value),
+            let value = String::from_utf8_lossy(value.as_bytes());
+            let mut value = if self.suggests_credential(name.as_str()) || has_jwt(&value) {
+                HIDDEN.to_owned()
+            } else {
+                self.hide_in_named_header(name, &value).into_owned()
             };
+            let name = name.as_str();
             if value.len() > MAX_VALUE_BYTES {
                 value.replace_range(value.floor_char_boundary(MAX_VALUE_BYTES).., "...");
             }
@@ -141,17 +193,32 @@ pub(crate) fn without_user(authority: &str) -> &str {
     authority.rsplit('@').next().unwrap_or_default()
 }
 
-/// Whether the text has a URL with user information, which may be percent-encoded.
+/// Whether it is a value of the `Authorization` header. A form has `+` for the space.
+fn is_authorization(value: &str) -> bool {
+    let scheme = value
+        .split_once([' ', '+'])
+        .map_or("", |(scheme, _)| scheme);
+    ["basic", "bearer"]
+        .iter()
+        .any(|known| known.eq_ignore_ascii_case(scheme))
+}
+
+/// Whether the text has a URL with user information.
 fn has_user(text: &str) -> bool {
-    let text = decoded(text);
     text.split_once("//")
         .is_some_and(|(_, rest)| rest.contains('@'))
 }
 
-/// Decodes `/` and `@`, also in a URL that was encoded twice.
-fn decoded(text: &str) -> String {
-    let text = text.to_ascii_lowercase().replace("%25", "%");
-    text.replace("%2f", "/").replace("%40", "@")
+/// Removes all layers of percent-encoding. `None` if there are too many.
+fn decoded(text: &str) -> Option<Cow<'_, str>> {
+    let mut text = Cow::Borrowed(text);
+    for _ in 0..=MAX_ENCODINGS {
+        let Cow::Owned(inner) = percent_decode_str(&text).decode_utf8_lossy() else {
+            return Some(text);
+        };
+        text = inner.into();
+    }
+    None
 }
 
 /// `eyJ` is the start of a JSON object in base64.
@@ -161,7 +228,7 @@ fn has_jwt(text: &str) -> bool {
 
 #[cfg(test)]
 mod tests {
-    use http::{HeaderName, HeaderValue};
+    use http::HeaderValue;
 
     use super::*;
 
@@ -184,6 +251,17 @@ mod tests {
             ),
             ("/?access%5Ftok%65n=s", "/?access%5Ftok%65n=[hidden]"),
             ("/?next=/b?token=s", "/?next=/b?token=[hidden]"),
+            ("/?next=%2Fb%3Faccess_token%3Ds&x=1", "/?next=[hidden]&x=1"),
+            ("/?next=%252Fb%253Fx%253D1%2526who%253Ds", "/?next=[hidden]"),
+            (
+                "/?next=%2Fb%3Fpage%3D2&q=caf%C3%A9",
+                "/?next=%2Fb%3Fpage%3D2&q=caf%C3%A9",
+            ),
+            ("/?state=code%3Ds", "/?state=[hidden]"),
+            ("/?%2Fb%3Ftoken%3Ds=", "/?[hidden]"),
+            ("/?h=Bearer+s&j=%65yJa", "/?h=[hidden]&j=[hidden]"),
+            ("/?x=%25252525252525252541", "/?x=[hidden]"),
+            ("/login/%2Fb%3Ftoken%3Ds/c", "/login/[hidden]/c"),
             ("/?to=https://u:s@host/a&x=1", "/?to=[hidden]&x=1"),
             ("/?to=https://u:s;t=v@host", "/?to=[hidden]"),
             ("/?to=https%3A%2F%2Fu%3As%40host", "/?to=[hidden]"),
@@ -238,6 +316,22 @@ mod tests {
         assert_eq!(shown("referer", "/?token=s"), "/?token=[hidden]");
         assert_eq!(shown("host", "u:s@web"), "web");
         assert_eq!(shown("accept", "text/html;q=0.9"), "text/html;q=0.9");
+    }
+
+    #[test]
+    fn a_header_that_a_format_names_is_hidden_only_if_it_is_a_credential() {
+        for (name, value, expected) in [
+            ("x-auth-request-user", "ada", "ada"),
+            ("referer", "https://a/?code=s", "https://a/?code=[hidden]"),
+            ("authorization", "s", HIDDEN),
+            ("cookie", "a=s", HIDDEN),
+            ("x-who", "s", HIDDEN),
+            ("x-other", "Basic s", HIDDEN),
+            ("x-other", "eyJa.b.c", HIDDEN),
+        ] {
+            let shown = credentials().hide_in_named_header(&HeaderName::from_static(name), value);
+            assert_eq!(shown, expected, "{name}");
+        }
     }
 
     #[test]
