@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Reads rendered xDS resources with the types that the dashboard uses.
 
-use admin_api::istiod::resources::{Backend, GatewayResources, PolicyMatch, Service};
+use admin_api::istiod::resources::{Backend, GatewayResources, Service};
 use model::output::xds::{ResourceType, describe};
 use prost::Message as _;
 use proto::waypoint as wire;
@@ -40,9 +40,7 @@ fn the_dashboard_reads_a_policys_conditions() {
     });
 
     let rule = &service.policies[0].rules[0];
-    let PolicyMatch::AllOf(conditions) = &rule.all_of[0][0] else {
-        panic!("{rule:?}");
-    };
+    let conditions = &rule.all_of[0][0];
     assert_eq!(rule.index, 2);
     assert_eq!(conditions[0].attribute, "REQUEST_HEADER");
     assert_eq!(conditions[0].key, ["x-a"]);

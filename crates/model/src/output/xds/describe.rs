@@ -2,8 +2,8 @@
 //! Renders encoded xDS resources as JSON, for `/debug/config_dump` and the golden tests.
 //!
 //! The form is protobuf's JSON mapping, so a new field needs no code. [`adjust`] changes what that mapping gets wrong
-//! for this page: it prints addresses as base64, it would print JWT signing keys, and it lacks some keys and short forms
-//! that the released page has. **A new field that holds a secret must be removed there.**
+//! for this page: it prints addresses as base64, it would print JWT signing keys, and it lacks some defaults and short
+//! forms. **A new field that holds a secret must be removed there.**
 
 use std::net::IpAddr;
 use std::sync::LazyLock;
@@ -19,25 +19,6 @@ static DESCRIPTORS: LazyLock<DescriptorPool> = LazyLock::new(|| {
     let bytes = include_bytes!(concat!(env!("OUT_DIR"), "/descriptors.bin"));
     DescriptorPool::decode(&bytes[..]).expect("the build script writes valid descriptors")
 });
-
-/// Fields that have another key on the released page: message, JSON pointer, key.
-const RENAMED: [(&str, &str, &str); 14] = [
-    ("workload.Service", "/serviceEntry/exportTo", "exportTo"),
-    ("waypoint.Port", "/trafficPolicy", "policy"),
-    ("waypoint.RouteTable", "/clientNamespace", "clientsOf"),
-    ("waypoint.PolicyRule", "/clauses", "allOf"),
-    (HTTP_RULE, "/fault/delay", "delay"),
-    (HTTP_RULE, "/fault/abort", "abort"),
-    (HTTP_RULE, "/directResponse", "answer"),
-    (HTTP_RULE, "/timeouts/request", "timeout"),
-    (HTTP_RULE, "/timeouts/backendRequest", "timeoutOfBackend"),
-    (HTTP_RULE, "/timeouts/spareStreams", "timeoutsSpareStreams"),
-    (HTTP_RULE, "/retry/grpcCodes", "retryOnGrpc"),
-    (HTTP_RULE, "/retry/exceptResets", "retryExceptResets"),
-    (HTTP_RULE, "/retry/rateLimited", "retryRateLimited"),
-    (HTTP_RULE, "/sessionPersistence", "session"),
-];
-const HTTP_RULE: &str = "waypoint.HttpRule";
 
 /// Decodes a resource and renders it as JSON.
 ///
@@ -79,11 +60,6 @@ fn adjust_all(message: &MessageDescriptor, value: &mut Value) {
         }
     }
     let (_, name) = message.full_name().split_once('.').unwrap_or_default();
-    for (_, pointer, key) in RENAMED.iter().filter(|(message, ..)| *message == name) {
-        if let Some(found) = take(value, pointer) {
-            value[key] = found;
-        }
-    }
     adjust(name, value);
     if let Some(short) = short_form(name, value) {
         *value = short;
@@ -126,9 +102,9 @@ fn adjust(message: &str, value: &mut Value) {
         }
         "waypoint.PolicyRule" => {
             set_default("index", json!(0));
-            set_default("allOf", json!([]));
+            value["allOf"] = take(value, "/clauses").unwrap_or(json!([]));
         }
-        "waypoint.RouteTable" => set_default("clientsOf", json!("*")),
+        "waypoint.RouteTable" => set_default("clientNamespace", json!("*")),
         "waypoint.Tracing" => set_default("sampledPerMillion", json!(0)),
         "waypoint.TcpBackend" => set_default("weight", json!(0)),
         "waypoint.HttpBackend" => {

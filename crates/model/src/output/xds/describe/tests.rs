@@ -1,46 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
 
-use std::collections::BTreeSet;
-
-use ResourceType::{Address, Authorization, ConnectionLogs, Waypoint, WaypointService};
+use ResourceType::{Waypoint, WaypointService};
 use prost::Message as _;
 use prost_reflect::{Kind, Value as Field};
 
 use super::*;
-
-/// The keys that the released `/debug/config_dump` has in resources of these types.
-const RELEASED_KEYS: [(&[ResourceType], &str); 4] = [
-    (
-        &[Address, Authorization],
-        "action addresses applicationTunnel authorizationPolicies canonical canonicalName canonicalRevision capacity \
-         clusterId destinationIps destinationPorts dryRun exportTo healthPolicy hostname ingressUseWaypoint \
-         ipFamilies loadBalancing locality mode name namespace namespaces nativeTunnel network networkGateway \
-         networkMode node notDestinationIps notDestinationPorts notNamespaces notPrincipals notServiceAccounts \
-         notSourceIps podUid ports principals routingPreference scope serviceAccount serviceAccounts services \
-         sourceIps status subjectAltNames trustDomain tunnelProtocol uid visibility waypoint weightedWaypoints \
-         workloadName workloadType",
-    ),
-    (
-        &[Waypoint, ConnectionLogs],
-        "accessLogs b3 collector disableReporting everywhere metrics namespace noMeshTags noPropagation \
-         sampledPerMillion sent tags taken tracing",
-    ),
-    (
-        &[WaypointService],
-        "abort answer backends clientsOf created defaultRetry delay filters hostname hostnames http inOrder invalid \
-         matches name namespace number policies policy ports protocol rateLimit retry retryExceptResets retryOnGrpc \
-         retryRateLimited route rules session share tables tcp telemetry timeout timeoutOfBackend \
-         timeoutsSpareStreams tls tokenRules",
-    ),
-    (
-        &[Waypoint],
-        "action addedHeaders allOf allowPartial asBytes audiences authorizer authorizers body claimHeaders closures \
-         cookies downstreamOnAllow downstreamOnDeny dryRun explain failOpen forward headers hostname index invalid \
-         issuer keyBytes maxBytes name namespace noKeys of params pathNormalization pathPrefix payloadHeader policies \
-         policy port protocol requestHeaders rules spaceDelimited statusOnError telemetry timeout tokenRules \
-         trustDomains trustedGateways trustedHops upstreamOnAllow what why",
-    ),
-];
 
 /// A message with every field set, except recursive ones. A string holds its field's name. `variant` selects
 /// the field of each oneof.
@@ -86,16 +50,6 @@ fn rendered(kind: ResourceType) -> String {
     bodies
         .map(|body| resource(kind, &body).unwrap().to_string())
         .collect()
-}
-
-#[test]
-fn every_released_key_is_rendered() {
-    for (kinds, keys) in RELEASED_KEYS {
-        let text: String = kinds.iter().copied().map(rendered).collect();
-        let is_missing = |key: &&str| !text.contains(&format!("\"{key}\":"));
-        let missing: BTreeSet<_> = keys.split(' ').filter(is_missing).collect();
-        assert!(missing.is_empty(), "{kinds:?} lack {missing:?}");
-    }
 }
 
 #[test]
