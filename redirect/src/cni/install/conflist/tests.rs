@@ -321,7 +321,6 @@ fn no_copy_of_multus_is_left_for_multus_to_delegate_to() {
         let list = chained(
             json!({"cniVersion": "0.3.1", "name": "multus", "plugins": [{"name": "multus", "type": kind}]}),
         );
-        // Release 0.1.0 wrote the copy.
         let before = config_files(&[
             ("00-multus.conf", multus),
             (OWNED, list.clone()),
