@@ -165,9 +165,13 @@ impl DnsProxy {
         // A machine's own servers know no SRV record or ExternalName Service of the cluster.
         let is_machine = workload.is_declared();
         let of_cluster = is_machine.then(|| self.resolver.cluster_server(mesh, &workload, &query));
-        let server = of_cluster
-            .flatten()
-            .or_else(|| self.custom_server(pod, origin));
+        let (server, sockets) = match of_cluster.flatten() {
+            Some(server) => (Some(server), pod.dns_sockets()),
+            None => match self.custom_server(pod, origin) {
+                Some(server) => (Some(server), sockets_like(pod, origin)),
+                None => (None, pod.dns_sockets()),
+            },
+        };
         // The cache holds only the responses of the node's upstreams.
         let cache = server.is_none().then_some(cache);
         let cached = cache.and_then(|cache| cache.lock().get(&query, transport, Instant::now()));
@@ -177,7 +181,10 @@ impl DnsProxy {
             let source = ResponseSource::Cache;
             return Some(self.finish_forwarded(pod, &query, response, scope, source));
         }
-        let response = match self.forward(pod, origin, server, &query, &labels).await {
+        let response = match self
+            .forward(pod, origin, server, sockets, &query, &labels)
+            .await
+        {
             Ok(response) => response,
             Err(error) => {
                 return Some(self.fail(pod, origin, &query, &QueryFailure::Upstream(error)));
@@ -243,12 +250,12 @@ impl DnsProxy {
         pod: &Arc<PodContext>,
         origin: QueryOrigin,
         server: Option<SocketAddr>,
+        sockets: SocketContext<'_>,
         query: &Query,
         labels: &QueryLabels,
     ) -> Result<Vec<u8>, UpstreamError> {
         self.telemetry.record_forward(labels);
         let start = Instant::now();
-        let (sockets, upstreams) = (pod.dns_sockets(), &self.resolver.upstreams);
         let result = match (server, origin.transport) {
             (Some(server), Transport::Udp) if exchange::needs_tunnel(pod, server).await => {
                 Box::pin(relay_in_tunnel(pod, server, query.bytes())).await
@@ -258,12 +265,17 @@ impl DnsProxy {
                 if transport == Transport::Udp
                     || server.ip().to_canonical() == origin.peer.ip().to_canonical() =>
             {
-                query_server(sockets_like(pod, origin), server, query, transport).await
+                query_server(sockets, server, query, transport).await
             }
             (Some(server), _) => {
                 query_over(outbound::connect(pod, origin.peer, server), server, query).await
             }
-            (None, transport) => upstreams.query(sockets, query, transport).await,
+            (None, transport) => {
+                self.resolver
+                    .upstreams
+                    .query(sockets, query, transport)
+                    .await
+            }
         };
         self.telemetry
             .record_upstream_duration(labels, start.elapsed());
