@@ -289,23 +289,19 @@ pub(super) fn tcp(reader: &mut Reader<'_>, warnings: &mut ConfigWarnings) -> Tcp
     TcpConfig {
         user_timeout: reader.select_by_bool("USER_TIMEOUT_ENABLED", Some(keepalive_total), None),
         keepalive: reader.select_by_bool("KEEPALIVE_ENABLED", Some(keepalive), None),
-        application: tuning(reader, "APPLICATION", Some(APPLICATION_RECEIVE_BUFFER)),
-        tunnel: tuning(reader, "TUNNEL", None),
+        application: tuning(reader, "APPLICATION"),
+        tunnel: tuning(reader, "TUNNEL"),
     }
 }
 
-/// The application takes the bytes in this buffer for delivered. Autotuning would grow it to many MiB, which a path within one
-/// kernel does not need. The kernel doubles the value.
-const APPLICATION_RECEIVE_BUFFER: usize = 128 * 1024;
-
-fn tuning(reader: &mut Reader<'_>, kind: &str, default_receive_buffer: Option<usize>) -> TcpTuning {
+fn tuning(reader: &mut Reader<'_>, kind: &str) -> TcpTuning {
     let congestion = reader.text_with_default(&format!("{kind}_CONGESTION_CONTROL"));
     let buffer = reader.number_within(&format!("{kind}_SOCKET_BUFFER"), 0..=1 << 30);
     let buffer = (buffer > 0).then_some(buffer as usize);
     TcpTuning {
         congestion: (congestion != "system").then_some(congestion),
         send_buffer: buffer,
-        receive_buffer: buffer.or(default_receive_buffer),
+        receive_buffer: buffer,
     }
 }
 

@@ -254,7 +254,7 @@ pub const VARIABLES: &[Variable] = &[
     variable(
         "APPLICATION_SOCKET_BUFFER",
         "0",
-        "bytes, for sockets within a pod; 0: 128 KiB to receive, so that little is acknowledged ahead of the peer, and kernel autotuning to send",
+        "bytes, for sockets within a pod; 0: 128 KiB to receive from a client, so that little is acknowledged ahead of its server, and otherwise kernel autotuning",
     ),
     variable(
         "TUNNEL_SOCKET_BUFFER",

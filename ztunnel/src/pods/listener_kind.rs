@@ -12,6 +12,9 @@ use capture::socket::{AcceptOptions, ListenOptions, OnClose};
 use crate::config::{InPodConfig, Interception, Ipv6, PortReuse, Socks5, TcpConfig};
 use crate::telemetry::Reporter;
 
+/// A client takes the bytes in this buffer for delivered, and autotuning would grow it to many MiB. The kernel doubles the value.
+const CLIENT_RECEIVE_BUFFER: usize = 128 * 1024;
+
 /// Which of a pod's listeners accepted a connection.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(super) enum ListenerKind {
@@ -51,7 +54,11 @@ impl ListenerKind {
     /// Sets the socket options that accepted connections inherit.
     pub(super) fn configure(self, listener: &TcpListener, tcp: &TcpConfig) -> io::Result<()> {
         match self {
-            Self::Outbound | Self::Socks5 => tcp.application.apply(listener)?,
+            Self::Outbound | Self::Socks5 => {
+                let mut tuning = tcp.application.clone();
+                tuning.receive_buffer.get_or_insert(CLIENT_RECEIVE_BUFFER);
+                tuning.apply(listener)?;
+            }
             Self::Hbone => tcp.tunnel.apply(listener)?,
             Self::Plaintext => {}
         }
