@@ -116,6 +116,12 @@ async fn the_circuit_opens_when_outlier_detection_has_ejected_all_endpoints() {
             expected,
             "{endpoints} {min_health_percent}"
         );
+
+        // An edit of the rule ends its ejections.
+        let mut edited = with_outlier_detection(0).unwrap();
+        edited.outlier_detection.as_mut().unwrap().consecutive_5xx = 3;
+        env.serve_with_policy("app", Protocol::Http1, vec![], Some(edited));
+        assert_eq!(env.get(vip, "/").await.status, 500);
     }
 }
 

@@ -178,6 +178,11 @@ impl DestinationState {
                 }
             },
         );
+        if self.ejected.read().is_outdated(&policy.outliers) {
+            let mut outliers = self.outliers.lock();
+            *outliers = OutlierDetector::default();
+            self.ejected.update(|snapshot| *snapshot = outliers.clone());
+        }
         let ejected = self.ejected.read();
         let strategy = match (&policy.balancing, input.key) {
             (_, Some(key)) => PickStrategy::Hash(key),

@@ -68,6 +68,8 @@ enum ErrorClass {
 #[derive(Debug, Clone, Default)]
 pub struct OutlierDetector {
     records: HashMap<Endpoint, ErrorRecord>,
+    /// The policy of the latest ejection.
+    ejected_by: Option<OutlierPolicy>,
 }
 
 #[derive(Debug, Clone, Copy)]
@@ -146,7 +148,13 @@ impl OutlierDetector {
         });
         record.ejected_until = Some(now + duration);
         record.expires = now + duration + policy.max_ejection;
+        self.ejected_by = Some(*policy);
         Some(duration)
+    }
+
+    /// Whether its ejections are those of another policy, which an edit has replaced.
+    pub fn is_outdated(&self, policy: &OutlierPolicy) -> bool {
+        self.ejected_by.is_some_and(|earlier| earlier != *policy)
     }
 
     /// Resets the consecutive error counts. Without probation, the ejection count only decays with time.
