@@ -107,6 +107,27 @@ pub(crate) async fn read_all(mut body: RecvStream) -> usize {
 }
 
 #[tokio::test]
+async fn a_client_that_expects_100_continue_gets_it_before_it_sends_the_body() {
+    let (address, mut calls) = server().await;
+    let mut env = TestEnv::new().await;
+    let vip = env.add_service("app", &[address]);
+    env.serve("app", Protocol::Grpc, vec![]);
+    let (mut client, _) = client(env.connect(vip).await).await;
+    let request = Request::post("http://app/").header("expect", "100-continue");
+    let request = request.body(()).unwrap();
+    let (mut response, mut body) = client.send_request(request, false).unwrap();
+
+    let interim = with_timeout(std::future::poll_fn(|cx| response.poll_informational(cx))).await;
+    assert_eq!(interim.unwrap().unwrap().status(), 100);
+
+    body.send_data("hi".into(), true).unwrap();
+    let mut call = with_timeout(calls.recv()).await.unwrap();
+    assert_eq!(with_timeout(call.body.data()).await.unwrap().unwrap(), "hi");
+    call.reply.send_response(Response::new(()), true).unwrap();
+    assert_eq!(with_timeout(response).await.unwrap().status(), 200);
+}
+
+#[tokio::test]
 async fn an_unread_response_of_single_bytes_ends_no_other_call() {
     let (address, mut calls) = server().await;
     let mut env = TestEnv::new().await;

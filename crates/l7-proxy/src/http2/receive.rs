@@ -12,6 +12,7 @@ use bytes::Bytes;
 use h2::RecvStream;
 use hyper::body::{Body, Frame, SizeHint};
 use parking_lot::Mutex;
+use tokio::sync::oneshot;
 use tokio_util::task::AbortOnDropHandle;
 
 use crate::body::PollFrame;
@@ -27,6 +28,7 @@ pub(crate) struct Http2Body {
     remaining: Option<u64>,
     /// Not needed if the whole body has arrived with its headers.
     _receiver: Option<AbortOnDropHandle<()>>,
+    on_first_read: Option<oneshot::Sender<()>>,
 }
 
 struct ReceiveBuffer {
@@ -62,7 +64,15 @@ impl Http2Body {
             _receiver: (!has_ended).then(|| spawn_receiver(&buffer)),
             buffer: Some(buffer),
             remaining: length,
+            on_first_read: None,
         }
+    }
+
+    /// Tells when the body is first read.
+    pub(super) fn first_read(&mut self) -> oneshot::Receiver<()> {
+        let (sender, receiver) = oneshot::channel();
+        self.on_first_read = Some(sender);
+        receiver
     }
 }
 
@@ -150,6 +160,10 @@ impl Body for Http2Body {
         let Some(buffer) = &this.buffer else {
             return Poll::Ready(None);
         };
+        if let Some(sender) = this.on_first_read.take() {
+            // The response may have begun.
+            let _ = sender.send(());
+        }
         let mut buffer = buffer.lock();
         if let Some(data) = buffer.chunks.pop_front().or_else(|| buffer.take_joined()) {
             buffer.reopen_window(data.len());

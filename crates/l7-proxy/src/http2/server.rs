@@ -9,9 +9,10 @@ use bytes::Bytes;
 use futures_util::TryFutureExt as _;
 use h2::server::{Builder, Connection, SendResponse};
 use http::header::{self, HeaderValue};
-use http::{Method, Request, Response};
+use http::{Method, Request, Response, StatusCode};
 use hyper::body::Body;
 use tokio::io::{AsyncRead, AsyncWrite};
+use tokio::sync::oneshot;
 use tracing::debug;
 
 use super::paced::{Paced, Turn};
@@ -56,7 +57,7 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
                 ready!(self.connection.poll_accept(cx)).transpose()?
             {
                 let (mut head, stream) = request.into_parts();
-                let (body, tunnel) = if head.method == Method::CONNECT {
+                let (mut body, tunnel) = if head.method == Method::CONNECT {
                     (
                         Http2Body::default(),
                         Some(PendingTunnel::new(stream, &mut head.extensions)),
@@ -64,9 +65,11 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
                 } else {
                     (Http2Body::new(stream, content_length(&head.headers)), None)
                 };
+                let continues = head.headers.contains_key(header::EXPECT);
+                let first_read = continues.then(|| body.first_read());
                 let responding = respond(Request::from_parts(head, body));
                 tokio::spawn(
-                    serve_stream(responding, reply, tunnel)
+                    serve_stream(responding, reply, tunnel, first_read)
                         .inspect_err(|error| debug!(%error, "HTTP/2 stream ended")),
                 );
             }
@@ -81,10 +84,28 @@ impl<S: AsyncRead + AsyncWrite + Unpin> Server<S> {
     }
 }
 
+/// Waits until the client resets its stream. Meanwhile it sends `100 Continue` at `first_read`, as hyper does for HTTP/1.
+async fn reset_by_client(
+    reply: &mut SendResponse<Bytes>,
+    first_read: Option<oneshot::Receiver<()>>,
+) -> Result<h2::Reason, h2::Error> {
+    if let Some(first_read) = first_read {
+        tokio::select! {
+            reason = poll_fn(|cx| reply.poll_reset(cx)) => return reason,
+            Ok(()) = first_read => {}
+        }
+        let mut interim = Response::new(());
+        *interim.status_mut() = StatusCode::CONTINUE;
+        reply.send_informational(interim)?;
+    }
+    poll_fn(|cx| reply.poll_reset(cx)).await
+}
+
 async fn serve_stream<B>(
     responding: impl Future<Output = Response<B>>,
     mut reply: SendResponse<Bytes>,
     tunnel: Option<PendingTunnel>,
+    first_read: Option<oneshot::Receiver<()>>,
 ) -> Result<(), h2::Error>
 where
     B: Body<Data = Bytes, Error = Error> + Unpin,
@@ -92,7 +113,7 @@ where
     let (mut head, body) = tokio::select! {
         biased;
         response = responding => response.into_parts(),
-        reason = poll_fn(|cx| reply.poll_reset(cx)) => return Err(reason?.into()),
+        reason = reset_by_client(&mut reply, first_read) => return Err(reason?.into()),
     };
     remove_connection_headers(&mut head.headers);
     // RFC 9110 §6.6.1
