@@ -21,7 +21,7 @@ const MAX_VALUE_BYTES: usize = 1024;
 const MAX_ENCODINGS: usize = 8;
 
 /// A name that contains one of these holds a credential.
-const NAME_PARTS: [&str; 14] = [
+const NAME_PARTS: [&str; 15] = [
     "assertion",
     "auth",
     "bearer",
@@ -31,6 +31,7 @@ const NAME_PARTS: [&str; 14] = [
     "jwt",
     "key",
     "pass",
+    "saml",
     "secret",
     "session",
     "signature",
@@ -39,7 +40,7 @@ const NAME_PARTS: [&str; 14] = [
 ];
 
 /// A name with one of these words holds a credential. They are too short to search inside other words.
-const NAME_WORDS: [&str; 5] = ["code", "otp", "pwd", "sid", "sig"];
+const NAME_WORDS: [&str; 6] = ["code", "otp", "pwd", "sid", "sig", "ticket"];
 
 /// The names of the headers and query parameters that the request's JWT rules read tokens from.
 #[derive(Debug, Default)]
@@ -55,11 +56,20 @@ impl Credentials {
     }
 
     fn suggests_credential(&self, name: &str) -> bool {
-        let name = name.to_ascii_lowercase();
-        let mut words = name.split(|c: char| !c.is_ascii_alphanumeric());
-        self.is_token_name(&name)
-            || NAME_PARTS.iter().any(|part| name.contains(part))
-            || words.any(|word| NAME_WORDS.contains(&word))
+        // A word also ends before a capital letter, as in `smsCode`.
+        let in_one_word = |left: &u8, right: &u8| {
+            left.is_ascii_alphanumeric()
+                && right.is_ascii_alphanumeric()
+                && !(left.is_ascii_lowercase() && right.is_ascii_uppercase())
+        };
+        let is_known = |word: &[u8]| {
+            let mut known = NAME_WORDS.iter();
+            known.any(|known| word.eq_ignore_ascii_case(known.as_bytes()))
+        };
+        let lower_case = name.to_ascii_lowercase();
+        self.is_token_name(name)
+            || NAME_PARTS.iter().any(|part| lower_case.contains(part))
+            || name.as_bytes().chunk_by(in_one_word).any(is_known)
     }
 
     /// Whether a path segment or a parameter has a credential once it is decoded.
@@ -72,7 +82,12 @@ impl Credentials {
             pieces.next().is_some_and(is_authorization)
                 || pieces.any(|name| self.suggests_credential(name))
         };
-        has_jwt(&text) || has_user(&text) || text.split(['?', '#', ';', '&']).any(is_credential)
+        let before_json_values = text.rsplit("\":").skip(1);
+        let mut json_keys = before_json_values.filter_map(|before| before.rsplit('"').next());
+        has_jwt(&text)
+            || has_user(&text)
+            || text.split(['?', '#', ';', '&']).any(is_credential)
+            || json_keys.any(|key| self.suggests_credential(key))
     }
 
     /// A URI or a path, without user information and the values of credential parameters.
@@ -258,6 +273,18 @@ mod tests {
                 "/?next=%2Fb%3Fpage%3D2&q=caf%C3%A9",
             ),
             ("/?state=code%3Ds", "/?state=[hidden]"),
+            (
+                "/?s=%7B%22a%22%3A1%2C%22token%22%3A%22s%22%7D",
+                "/?s=[hidden]",
+            ),
+            (
+                "/?s=%7B%22a%22%3A%22key%22%7D",
+                "/?s=%7B%22a%22%3A%22key%22%7D",
+            ),
+            (
+                "/?smsCode=s&zipcode=1&SAMLResponse=s&ticket=s",
+                "/?smsCode=[hidden]&zipcode=1&SAMLResponse=[hidden]&ticket=[hidden]",
+            ),
             ("/?%2Fb%3Ftoken%3Ds=", "/?[hidden]"),
             ("/?h=Bearer+s&j=%65yJa", "/?h=[hidden]&j=[hidden]"),
             ("/?x=%25252525252525252541", "/?x=[hidden]"),
