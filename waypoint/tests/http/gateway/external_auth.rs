@@ -97,6 +97,7 @@ async fn a_mistake_in_the_filter_closes_only_its_rule() {
         ("allowedHeaders", "allowHeaders"),
         ("[x-user]", "[x-user, Proxy-Authorization]"),
         ("[x-user]", "[':authority']"),
+        ("[x-user]", "['*']"),
     ] {
         let (_gateway, mut client) = setup(&FILTER.replace(valid, mistake)).await;
 

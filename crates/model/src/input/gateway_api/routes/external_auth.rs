@@ -137,12 +137,13 @@ fn header_names(names: &[String], at: &str, errors: &mut RouteErrors) -> Vec<Str
     errors.check_len(MAX_HEADERS, names.len(), at);
     let mut valid = Vec::new();
     for (position, name) in names.iter().take(MAX_HEADERS).enumerate() {
-        if values::is_token(name) {
+        // Whoever writes `*` expects a wildcard, and would trust headers that the client has set.
+        if values::is_token(name) && !name.contains('*') {
             valid.push(name.to_ascii_lowercase());
         } else {
             errors.add(
                 format!("{at}[{position}]"),
-                format!("{name:?} is not a valid header name"),
+                format!("{name:?} is not the exact name of a header"),
             );
         }
     }
