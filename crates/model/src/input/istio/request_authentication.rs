@@ -238,7 +238,7 @@ fn add_invalid_values(rule: &kinds::JwtRule, path: &str, defects: &mut DefectRep
     if let Some(JwtPresence::Unknown(text)) = &rule.presence {
         defects.add_invalid(
             format!("{path}.presence"),
-            &format!("{text:?} is neither OPTIONAL nor REQUIRED"),
+            format!("{text:?} is neither OPTIONAL nor REQUIRED"),
         );
     }
     let headers = rule.from_headers.iter().map(|header| &header.name);

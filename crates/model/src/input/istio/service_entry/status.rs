@@ -21,7 +21,7 @@ pub(crate) fn waypoint_missing(
     let (reason, message) = if has_wildcard && egress == EgressMode::Allow {
         (
             "NoWaypointForWildcardService",
-            "a wildcard host has no effect until the entry is bound to a waypoint, or a client has an egress mode",
+            "a wildcard host gets no traffic until the entry is bound to a waypoint, or a client has an egress mode; it still hides wider wildcards",
         )
     } else if entry.connect_strategy == ConnectStrategy::Race {
         (
