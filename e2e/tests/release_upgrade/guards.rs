@@ -226,10 +226,13 @@ fn issue_client_certificates(lab: &LabHandle) -> Result<[String; 2]> {
         .distinguished_name
         .push(DnType::CommonName, "clients");
     params.is_ca = IsCa::Ca(BasicConstraints::Unconstrained);
-    let ca = CertifiedIssuer::self_signed(params, KeyPair::generate()?)?;
+    let ca = CertifiedIssuer::self_signed(
+        params,
+        KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?,
+    )?;
 
     for (client, serial) in [("valid", 1), ("revoked", REVOKED_SERIAL)] {
-        let key = KeyPair::generate()?;
+        let key = KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?;
         let mut params = CertificateParams::new([format!("{client}.example")])?;
         params.serial_number = Some(serial.into());
         let pem = params.signed_by(&key, &ca)?.pem() + &key.serialize_pem();
