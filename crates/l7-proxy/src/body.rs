@@ -3,6 +3,7 @@
 
 pub(crate) mod compressed;
 pub(crate) mod grpc_messages;
+mod http2;
 pub(crate) mod replay;
 pub(crate) mod timer;
 
@@ -23,10 +24,10 @@ use ops::quota::QuotaPermit;
 use tokio::sync::{mpsc, oneshot};
 use tokio::time::{Sleep, sleep};
 
+pub(crate) use self::http2::Http2Body;
 use crate::body::grpc_messages::{MessageCounter, RequestBodyStats};
 use crate::body::timer::UploadProgress;
 use crate::failure::Failure;
-use crate::http2::Http2Body;
 
 /// The error type of all bodies in this crate.
 pub type Error = Box<dyn std::error::Error + Send + Sync>;

@@ -7,21 +7,19 @@
 //! | module | bound |
 //! |---|---|
 //! | [`paced`] | a connection reads a limited number of bytes before the other tasks run |
-//! | [`receive`] | a stream's frames move to a byte buffer on arrival, also while nothing reads that |
+//! | [`crate::body::Http2Body`] | a stream's frames move to a byte buffer on arrival, also while nothing reads that |
 //! | [`send`] | a stream queues a limited number of frames, and then waits until they are written |
 //!
 //! hyper cannot do this, because it reopens the window for each frame that is taken from h2.
 
 pub(crate) mod client;
 mod paced;
-mod receive;
 mod send;
 pub(crate) mod server;
 mod tunnel;
 
 use http::header::{self, HeaderMap, HeaderName};
 
-pub(crate) use self::receive::Http2Body;
 pub(crate) use self::tunnel::{OnTunnel, Tunnel};
 
 /// The flow-control window of one stream.

@@ -17,10 +17,10 @@ use super::paced::Turn;
 use super::send::DataSender;
 use super::tunnel::PendingTunnel;
 use super::{
-    Http2Body, SEND_BUFFER_BYTES, STREAM_WINDOW, UNLIMITED_FRAME_BUDGET, content_length,
-    declare_length, remove_connection_headers,
+    SEND_BUFFER_BYTES, STREAM_WINDOW, UNLIMITED_FRAME_BUDGET, content_length, declare_length,
+    remove_connection_headers,
 };
-use crate::body::AnyBody;
+use crate::body::{AnyBody, Http2Body};
 
 /// Opens streams on a connection. That closes when its clients are dropped and its streams have ended.
 #[derive(Clone)]

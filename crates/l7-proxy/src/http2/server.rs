@@ -19,10 +19,10 @@ use super::paced::{Paced, Turn};
 use super::send::DataSender;
 use super::tunnel::PendingTunnel;
 use super::{
-    Http2Body, SEND_BUFFER_BYTES, STREAM_WINDOW, UNLIMITED_FRAME_BUDGET, content_length,
-    declare_length, remove_connection_headers,
+    SEND_BUFFER_BYTES, STREAM_WINDOW, UNLIMITED_FRAME_BUDGET, content_length, declare_length,
+    remove_connection_headers,
 };
-use crate::body::Error;
+use crate::body::{Error, Http2Body};
 
 pub(crate) struct Server<S> {
     connection: Connection<Paced<S>, Bytes>,

@@ -12,8 +12,8 @@ use hyper::body::Body as _;
 use tokio::io::{AsyncRead, AsyncWrite, ReadBuf};
 use tokio::sync::{Mutex, oneshot};
 
-use super::Http2Body;
 use super::send::DataSender;
+use crate::body::Http2Body;
 
 pub(crate) struct Tunnel {
     body: Http2Body,

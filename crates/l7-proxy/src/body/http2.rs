@@ -15,7 +15,7 @@ use parking_lot::Mutex;
 use tokio::sync::oneshot;
 use tokio_util::task::AbortOnDropHandle;
 
-use crate::body::PollFrame;
+use super::PollFrame;
 
 /// Smaller frames are copied, and joined up to this size. Each would keep one of h2's read buffers allocated.
 const JOINED_BYTES: usize = 8 << 10;
@@ -43,7 +43,7 @@ struct ReceiveBuffer {
 }
 
 impl Http2Body {
-    pub(super) fn new(stream: RecvStream, length: Option<u64>) -> Self {
+    pub(crate) fn new(stream: RecvStream, length: Option<u64>) -> Self {
         if stream.is_end_stream() {
             return Self::default();
         }
@@ -69,7 +69,7 @@ impl Http2Body {
     }
 
     /// Tells when the body is first read.
-    pub(super) fn first_read(&mut self) -> oneshot::Receiver<()> {
+    pub(crate) fn first_read(&mut self) -> oneshot::Receiver<()> {
         let (sender, receiver) = oneshot::channel();
         self.on_first_read = Some(sender);
         receiver
