@@ -29,11 +29,11 @@ spec: {clusterIP: 10.96.0.2, ports: [{name: http, port: 80}, {name: tcp, port: 9
 ";
 
 /// The ports of each fail-closed plugin, and whether it sees only requests.
-fn fail_closed(plugins: &[PluginReference]) -> impl Iterator<Item = (&Vec<u32>, bool)> {
+fn fail_closed(plugins: &[PluginReference]) -> impl Iterator<Item = (&[u32], bool)> {
     plugins
         .iter()
         .filter(|plugin| plugin.fail_strategy() != FailStrategy::FailOpen)
-        .map(|plugin| (&plugin.ports, plugin.r#type() == PluginType::Http))
+        .map(|plugin| (&*plugin.ports, plugin.r#type() == PluginType::Http))
 }
 
 fn includes(ports: &[u32], port: u32) -> bool {
@@ -52,7 +52,7 @@ fn covered(cluster: &[Object], kind: Kind, resource: &Value) -> BTreeSet<String>
             traffic.insert(format!("tokens at {}", proxy.name));
         }
         let blocks = proxy.closures.iter();
-        let blocks = blocks.map(|block| (&block.ports, block.requests_only));
+        let blocks = blocks.map(|block| (&*block.ports, block.requests_only));
         for (ports, requests_only) in blocks.chain(fail_closed(&proxy.plugins)) {
             for port in [80, 90].into_iter().filter(|port| includes(ports, *port)) {
                 traffic.insert(format!("requests at {}:{port}", proxy.name));
@@ -65,7 +65,10 @@ fn covered(cluster: &[Object], kind: Kind, resource: &Value) -> BTreeSet<String>
     for update in updates(&resources, ResourceType::WaypointService) {
         let service = proto::waypoint::Service::decode(update.body).unwrap();
         for port in &service.ports {
-            if fail_closed(&service.plugins).any(|(ports, _)| includes(ports, port.number))
+            let is_tcp = port.protocol() == proto::waypoint::Protocol::Tcp;
+            let sees =
+                |(ports, requests_only)| includes(ports, port.number) && !(requests_only && is_tcp);
+            if fail_closed(&service.plugins).any(sees)
                 || format!("{:?}", port.tables).contains("shop/t is not run")
             {
                 traffic.insert(format!("{}:{}", service.hostname, port.number));
