@@ -45,8 +45,8 @@ use crate::agent::netns_check::NetnsInfo;
 use crate::agent::state::{AgentState, DesiredState, Step};
 use crate::cni::api::{DelRequest, GcRequest};
 use crate::cni::server::CniCall;
-use crate::rules::nftables::SetMembers;
 use crate::rules::plan::HostOptions;
+use crate::rules::plan::ProbedPods;
 use crate::rules::program;
 use crate::zds::server::{PodAcks, Ztunnels};
 use crate::zds::session::{DesiredPod, DesiredPods};
@@ -86,7 +86,8 @@ struct Agent {
     netns: BTreeMap<String, Netns>,
     /// The tasks that find the direction of UDP flows from before the capture. Each returns its pod's UID.
     udp_observers: JoinSet<String>,
-    members: Option<SetMembers>,
+    /// What the host rules hold. Until the initial sync, those of the previous agent stay.
+    members: Option<ProbedPods>,
     pending_adds: Vec<PendingAdd>,
     pending_dels: Vec<PendingDel>,
     /// The last process scan for unknown sandboxes.
@@ -316,7 +317,7 @@ impl Agent {
             }
         }
         self.publish();
-        self.sync_host_sets().await;
+        self.sync_host_rules().await;
         self.take_over_host().await;
         self.parts.ready.ready();
         self.complete_adds();
@@ -400,18 +401,18 @@ impl Agent {
         });
     }
 
-    async fn sync_host_sets(&mut self) {
+    async fn sync_host_rules(&mut self) {
         let members = self.parts.state.members();
         if self.members.as_ref() == Some(&members) {
             return;
         }
         let Host { netns, options } = self.parts.host.clone();
         let desired = members.clone();
-        match blocking(move || program::sync_host(&netns, &options, &desired)).await {
-            Ok(()) => self.members = Some(members),
+        match blocking(move || program::apply_host(&netns, &options, &desired)).await {
+            Ok(_) => self.members = Some(members),
             Err(cause) => {
                 // Retried on the next reconcile, or at the next rule check at the latest.
-                error!(%cause, "failed to update the host's probe sets");
+                error!(%cause, "failed to update the host's rules for probes");
                 metrics::counter!("redirect_failures_total", "step" => "host").increment(1);
             }
         }

@@ -23,16 +23,13 @@ use crate::cni::server::{PluginServer, wait_until_ready};
 use crate::cni::{api, install};
 use crate::config::{Config, OnExit, SourceConfig};
 use crate::preflight::self_test;
-use crate::rules::plan::{HostOptions, host_plan};
+use crate::rules::plan::HostOptions;
 use crate::rules::probes::{ProbeKey, ProbeMode};
 use crate::rules::program;
 use crate::zds::server::ZdsServer;
 
 /// CNI calls that can be queued for the event loop.
 const CNI_CALL_QUEUE_SIZE: usize = 64;
-/// Attempts to apply the host rules before the agent exits.
-const HOST_RULES_ATTEMPTS: u32 = 10;
-const HOST_RULES_RETRY_DELAY: Duration = Duration::from_secs(2);
 
 /// Runs the agent until a termination signal arrives or a task panics.
 pub async fn run(config: Config) -> anyhow::Result<()> {
@@ -68,7 +65,6 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
             ..config.host.clone()
         },
     };
-    prepare_host(&host).await?;
     let token_renewal = connection
         .map(|connection| publish_lookup(&config, &connection))
         .transpose()?;
@@ -323,26 +319,4 @@ async fn probe_key(config: &Config) -> anyhow::Result<Option<ProbeKey>> {
     }
     let key = ProbeKey::load_or_create(&config.run_dir).context("loading the probe key")?;
     Ok(Some(key))
-}
-
-/// Applies the host rules. Sets left by a previous agent keep their elements until the initial sync.
-async fn prepare_host(host: &Host) -> anyhow::Result<()> {
-    let mut attempts = 1;
-    loop {
-        let (netns, table) = (host.netns.clone(), host_plan(&host.options));
-        let outcome =
-            tokio::task::spawn_blocking(move || program::apply_host_rules(&netns, &table)).await?;
-        match outcome {
-            Ok(outcome) => {
-                info!(?outcome, "host rules applied");
-                return Ok(());
-            }
-            Err(error) if attempts < HOST_RULES_ATTEMPTS => {
-                warn!(%error, attempts, "failed to apply host rules, retrying");
-                attempts += 1;
-                tokio::time::sleep(HOST_RULES_RETRY_DELAY).await;
-            }
-            Err(error) => return Err(error).context("applying the host rules"),
-        }
-    }
 }

@@ -48,6 +48,12 @@ pub const CONNECTION_MARK: Mark = Mark {
     mask: 0xfff,
 };
 
+/// Set on the inbound connections that were open when their pod was captured. ztunnel judges them, but cannot relay them.
+pub const OLDER_CONNECTION_MARK: Mark = Mark {
+    value: 0x113,
+    mask: 0xfff,
+};
+
 /// Set on sockets that connect to the application from the client's address: [`PACKET_MARK`] plus one Culvert-specific
 /// bit.
 ///

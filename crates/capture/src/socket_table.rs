@@ -5,6 +5,7 @@ use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
 /// From linux/tcp_states.h. An unconnected UDP socket is in the state CLOSE.
+const TIME_WAIT: &str = "06";
 const CLOSE: &str = "07";
 const LISTEN: &str = "0A";
 
@@ -24,12 +25,22 @@ pub fn udp_sockets() -> io::Result<Vec<SocketAddr>> {
 
 /// The local and the remote address of each connected UDP socket.
 pub fn udp_connections() -> io::Result<Vec<[SocketAddr; 2]>> {
-    let table = read("udp")?;
+    Ok(connections(&read("udp")?))
+}
+
+/// The local and the remote address of each TCP connection that can still exchange packets.
+pub fn tcp_connections() -> io::Result<Vec<[SocketAddr; 2]>> {
+    Ok(connections(&read("tcp")?))
+}
+
+fn connections(table: &str) -> Vec<[SocketAddr; 2]> {
     let sockets = table.lines().filter_map(|line| {
-        let mut addresses = line.split_whitespace().skip(1).map(parse_address);
-        Some([addresses.next()??, addresses.next()??])
+        let mut columns = line.split_whitespace().skip(1);
+        let mut address = || parse_address(columns.next()?);
+        let ends = [address()?, address()?];
+        (![TIME_WAIT, CLOSE, LISTEN].contains(&columns.next()?)).then_some(ends)
     });
-    Ok(sockets.filter(|[_, remote]| remote.port() != 0).collect())
+    sockets.collect()
 }
 
 /// The tables of both address families.
@@ -83,5 +94,23 @@ mod tests {
             |state| Vec::from_iter(local_addresses(table, state).iter().map(SocketAddr::port));
         assert_eq!(ports(Some(LISTEN)), [15053, 80]);
         assert_eq!(ports(None), [15053, 8080, 80]);
+    }
+
+    #[test]
+    #[cfg(target_endian = "little")]
+    fn open_connections_are_read_for_both_families() {
+        let table = "  sl  local_address rem_address   st tx_queue rx_queue\n\
+            0: 0100007F:1F90 00000000:0000 0A 0:0\n\
+            1: 0A01A8C0:D431 0B01A8C0:0050 01 0:0\n\
+            2: 0A01A8C0:D432 0B01A8C0:0050 06 0:0\n\
+            3: 0000000000000000FFFF00000A01A8C0:D433 0000000000000000FFFF00000B01A8C0:0050 08 0\n\
+            4: 000077FD000000000000000002000000:0050 000077FD000000000000000001000000:D431 01 0\n";
+        let expected = [
+            ["192.168.1.10:54321", "192.168.1.11:80"],
+            ["192.168.1.10:54323", "192.168.1.11:80"],
+            ["[fd77::2]:80", "[fd77::1]:54321"],
+        ];
+        let expected = expected.map(|ends| ends.map(|end| end.parse::<SocketAddr>().unwrap()));
+        assert_eq!(connections(table), expected);
     }
 }

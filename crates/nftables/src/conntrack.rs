@@ -15,10 +15,11 @@ const HEADER: usize = 4;
 
 #[derive(Debug, Clone, Copy)]
 pub enum Operation {
-    Create = 0,
-    Dump = 1,
+    Create,
+    Update,
+    Dump,
     /// Without a tuple, it would flush the table.
-    Delete = 2,
+    Delete,
 }
 
 pub struct Request {
@@ -38,9 +39,14 @@ impl NetlinkRequest for Request {
     type ReplyType<'buf> = &'buf [u8];
 
     fn protocol(&self) -> Protocol {
+        let message = match self.operation {
+            Operation::Create | Operation::Update => 0,
+            Operation::Dump => 1,
+            Operation::Delete => 2,
+        };
         Protocol::Raw {
             protonum: libc::NETLINK_NETFILTER as u16,
-            request_type: (libc::NFNL_SUBSYS_CTNETLINK as u16) << 8 | self.operation as u16,
+            request_type: (libc::NFNL_SUBSYS_CTNETLINK as u16) << 8 | message,
         }
     }
 
@@ -48,7 +54,7 @@ impl NetlinkRequest for Request {
         match self.operation {
             Operation::Create => (libc::NLM_F_CREATE | libc::NLM_F_EXCL) as u16,
             Operation::Dump => libc::NLM_F_DUMP as u16,
-            Operation::Delete => 0,
+            Operation::Update | Operation::Delete => 0,
         }
     }
 
@@ -89,6 +95,11 @@ pub struct TrackedFlow {
 /// The tracked UDP flows that `select` maps to a value. It also gets each entry's bytes.
 pub fn udp_flows<T>(select: impl Fn(TrackedFlow, &[u8]) -> Option<T>) -> io::Result<Vec<T>> {
     flows(libc::IPPROTO_UDP, select)
+}
+
+/// The same for TCP connections.
+pub fn tcp_flows<T>(select: impl Fn(TrackedFlow, &[u8]) -> Option<T>) -> io::Result<Vec<T>> {
+    flows(libc::IPPROTO_TCP, select)
 }
 
 fn flows<T>(protocol: i32, select: impl Fn(TrackedFlow, &[u8]) -> Option<T>) -> io::Result<Vec<T>> {
@@ -140,7 +151,11 @@ fn delete_flows(protocol: i32, is_selected: impl Fn(TrackedFlow) -> bool) -> io:
     let entries = flows(protocol, |flow, entry| {
         is_selected(flow).then(|| entry.to_vec())
     })?;
+    delete(entries)
+}
 
+/// Deletes these entries of a dump, unless they are gone.
+pub fn delete(entries: impl IntoIterator<Item = Vec<u8>>) -> io::Result<()> {
     let mut socket = NetlinkSocket::new();
     for payload in entries {
         let request = Request {

@@ -1,6 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Converts a Kubernetes Pod to the agent's model of it. No I/O.
 
+use cluster::kinds::k8s_openapi::api::core::v1::Container;
+use cluster::kinds::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use cluster::kinds::{Pod as KubernetesPod, linkerd};
 
 use crate::agent::state::{Pod, PodPhase, REDIRECTION_ANNOTATION, Redirection};
@@ -56,7 +58,40 @@ pub(crate) fn pod_on_node(pod: &KubernetesPod, node: &str) -> Option<Pod> {
         named_ports: linkerd::named_ports(pod)
             .map(|(name, port)| (name.to_owned(), port))
             .collect(),
+        probed_ports: (spec.containers.iter())
+            .chain(spec.init_containers.iter().flatten())
+            .flat_map(probed_ports)
+            .collect(),
     })
+}
+
+/// The ports of a container's probes and lifecycle hooks.
+fn probed_ports(container: &Container) -> Vec<u16> {
+    let number = |port: &IntOrString| match port {
+        IntOrString::Int(number) => Some(*number),
+        // Like the kubelet: a name of this container, or else a number in quotes.
+        IntOrString::String(name) => (container.ports.iter().flatten())
+            .find(|port| port.name.as_ref() == Some(name))
+            .map(|port| port.container_port)
+            .or_else(|| name.parse().ok()),
+    };
+
+    let mut ports = Vec::new();
+    let probes = [
+        &container.liveness_probe,
+        &container.readiness_probe,
+        &container.startup_probe,
+    ];
+    for probe in probes.into_iter().flatten() {
+        ports.extend(probe.http_get.iter().filter_map(|get| number(&get.port)));
+        ports.extend(probe.tcp_socket.iter().filter_map(|tcp| number(&tcp.port)));
+        ports.extend(probe.grpc.iter().map(|grpc| grpc.port));
+    }
+    let hooks = container.lifecycle.iter();
+    let hooks = hooks.flat_map(|hooks| hooks.post_start.iter().chain(&hooks.pre_stop));
+    ports.extend(hooks.filter_map(|hook| number(&hook.http_get.as_ref()?.port)));
+    let ports = ports.into_iter();
+    ports.filter_map(|port| port.try_into().ok()).collect()
 }
 
 #[cfg(test)]
@@ -95,6 +130,24 @@ mod tests {
         .unwrap();
         let ips: Vec<_> = pod.ips.iter().map(ToString::to_string).collect();
         assert_eq!(ips, ["10.0.0.1", "fd00::1"]);
+    }
+
+    #[test]
+    fn only_the_ports_of_probes_and_hooks_are_probed() {
+        let pod = pod(serde_json::json!({
+            "metadata": {"name": "web", "uid": "u1"},
+            "spec": {"nodeName": "a",
+                "initContainers": [{"name": "proxy", "startupProbe": {"grpc": {"port": 1}}}],
+                "containers": [{
+                    "name": "web",
+                    "ports": [{"name": "health", "containerPort": 2}, {"name": "db", "containerPort": 5432}],
+                    "livenessProbe": {"httpGet": {"port": "health"}},
+                    "readinessProbe": {"tcpSocket": {"port": 3}},
+                    "startupProbe": {"exec": {"command": ["true"]}},
+                    "lifecycle": {"postStart": {"httpGet": {"port": "4"}}, "preStop": {"httpGet": {"port": 5}}}}]}
+        }))
+        .unwrap();
+        assert_eq!(pod.probed_ports, [1, 2, 3, 4, 5].into());
     }
 
     #[test]

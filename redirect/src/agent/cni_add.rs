@@ -228,7 +228,7 @@ impl Agent {
                     let error = self.parts.state.ack_result(uid, netns)?.err()?;
                     return Some(Err(format!("ztunnel rejected the pod: {error}")));
                 }
-                // The host's probe sets must be current, because a probe may follow immediately.
+                // The host's rules for probes must be current, because a probe may follow immediately.
                 self.members
                     .as_ref()
                     .filter(|members| **members == self.parts.state.members())?;

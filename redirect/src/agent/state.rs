@@ -2,7 +2,7 @@
 //! The agent's desired and actual state, and the next [`Step`] from one to the other. No I/O.
 //!
 //! The inputs are pods, namespaces, sandboxes, step results, ztunnel's ACKs and the time. It also computes the pods
-//! that ztunnel should serve and the members of the host's probe sets. It is level-triggered: there is no work queue,
+//! that ztunnel should serve and the pods in the host's rules for probes. It is level-triggered: there is no work queue,
 //! and a step is pending as long as the two states differ, so a lost event does no lasting harm.
 //!
 //! ```text
@@ -33,11 +33,11 @@ use crate::agent::checkpoint::Sandbox;
 use crate::enroll::{
     Enrolment, EnrolmentInput, EnrolmentSettings, Labels, LinkerdAnnotations, PodNetwork, enrolment,
 };
-use crate::rules::nftables::SetMembers;
 use crate::rules::plan::{
     CaptureScope, Dns, Families, PodOptions, PodPlan, Skipped, Syns, Udp, pod_plan, reduced_plan,
     skipped_by_linkerd,
 };
+use crate::rules::plan::{ProbedPod, ProbedPods};
 use crate::rules::probes::{ProbeKey, ProbeOptions, ProbeSources};
 use crate::zds::server::PodAcks;
 use crate::zds::session::PodIntent;
@@ -560,13 +560,18 @@ impl AgentState {
         desired.collect()
     }
 
-    /// The addresses of captured pods, with the UID of their owner.
-    pub(crate) fn members(&self) -> SetMembers {
+    /// The captured pods, by address.
+    pub(crate) fn members(&self) -> ProbedPods {
         let captured = self.desired_pods();
         let captured = captured.values().filter(|desired| desired.netns.is_some());
         captured
             .flat_map(|DesiredPodRef { pod, .. }| {
-                self.ips(pod).into_iter().map(|ip| (ip, pod.uid.clone()))
+                let probed = ProbedPod {
+                    uid: pod.uid.clone(),
+                    ports: pod.probed_ports.clone(),
+                };
+                let ips = self.ips(pod).into_iter();
+                ips.map(move |ip| (ip, probed.clone()))
             })
             .collect()
     }

@@ -172,7 +172,11 @@ pub(crate) fn probe(mode: ProbeMode) -> Result<(), String> {
     let mut options = PodOptions::for_pod(&BTreeMap::new(), host.families, Dns::Untouched);
     options.probes.tag = host.probe_key.as_ref().map(|key| key.tag(UID));
     program::apply(&pod, &pod_plan(&options)).map_err(|error| error.to_string())?;
-    let members = [(pod_ip(family), UID.to_owned())].into();
+    let probed = crate::rules::plan::ProbedPod {
+        uid: UID.to_owned(),
+        ports: [APP_PORT].into(),
+    };
+    let members = [(pod_ip(family), probed)].into();
     program::apply_host(&node, &host, &members).map_err(|error| error.to_string())?;
     with_rtnetlink(&pod, async |handle| {
         let default_route = RouteMessageBuilder::<Ipv4Addr>::new_static().gateway(NODE_V4);

@@ -3,27 +3,25 @@
 //!
 //! Connection tracking starts with the first rule that needs it. An older connection would look new at its next packet,
 //! be redirected mid-stream and get reset. NAT applies only to the first packet of a tracked connection, so creating an
-//! entry for each open connection before the redirect rules exempts it. Works in the calling thread's network
-//! namespace. Blocking.
+//! entry for each open connection before the redirect rules exempts it. The inbound ones get a mark, by which ztunnel
+//! finds and judges them. Works in the calling thread's network namespace. Blocking.
 
 use std::collections::HashSet;
 use std::io;
 use std::net::{IpAddr, Ipv6Addr, SocketAddr};
 
-use capture::socket_table::parse_address;
+use capture::contract::{INBOUND_HBONE_PORT, INBOUND_PLAINTEXT_PORT, OLDER_CONNECTION_MARK};
+use capture::socket_table;
 use netlink_bindings::utils::{finalize_nested_header, push_header, push_nested_header};
 use netlink_socket2::NetlinkSocket;
 use nftables::conntrack::{Operation, Request, Tuple};
 
+use crate::rules::plan::Skipped;
+
 #[derive(Debug, thiserror::Error)]
 pub(crate) enum ConntrackError {
-    #[error("reading open connections from {path}: {cause}")]
-    Read {
-        path: &'static str,
-        cause: io::Error,
-    },
-    #[error("{path}: failed to parse line {line:?}")]
-    Line { path: &'static str, line: String },
+    #[error("reading the open connections: {0}")]
+    Read(#[from] io::Error),
     #[error("tracking the connection {local} – {remote}: {cause}")]
     Track {
         local: SocketAddr,
@@ -38,17 +36,38 @@ struct Connection {
     remote: SocketAddr,
 }
 
-/// Ensures that every open TCP connection is tracked, and returns their number.
-pub(crate) fn adopt() -> Result<usize, ConntrackError> {
+/// Ensures that every open TCP connection is tracked, and returns their number. With `inbound_but`, marks the inbound ones
+/// that it does not exempt.
+pub(crate) fn adopt(inbound_but: Option<&Skipped>) -> Result<usize, ConntrackError> {
     let open = open_connections()?;
+    let listeners = socket_table::tcp_listeners()?;
+    let all: HashSet<&Connection> = open.iter().collect();
+    let is_judged = |&Connection { local, remote }: &Connection, skipped: &Skipped| {
+        let other_end = Connection {
+            local: remote,
+            remote: local,
+        };
+        let port = local.port();
+        listeners.iter().any(|listener| listener.port() == port)
+            && ![INBOUND_HBONE_PORT, INBOUND_PLAINTEXT_PORT].contains(&port)
+            // The pod calls itself, or ztunnel calls it from a client's address.
+            && !all.contains(&other_end)
+            && !skipped.inbound_ports.contains(port)
+            && !skipped.sources.iter().any(|range| range.contains(&remote.ip()))
+    };
+
     let mut socket = NetlinkSocket::new();
     let mut adopted = Vec::new();
     for connection in &open {
-        let outcome = track(&mut socket, connection).map_err(|cause| ConntrackError::Track {
+        let failed = |cause| ConntrackError::Track {
             local: connection.local,
             remote: connection.remote,
             cause,
-        })?;
+        };
+        let outcome = track(&mut socket, connection).map_err(failed)?;
+        if inbound_but.is_some_and(|skipped| is_judged(connection, skipped)) {
+            mark(&mut socket, connection).map_err(failed)?;
+        }
         if outcome == TrackOutcome::Created {
             adopted.push(*connection);
         }
@@ -94,52 +113,35 @@ fn untrack_closed(socket: &mut NetlinkSocket, adopted: &[Connection], open: &[Co
     }
 }
 
-/// All open TCP connections of the namespace, IPv4 and IPv6.
-fn open_connections() -> Result<Vec<Connection>, ConntrackError> {
-    let mut open = Vec::new();
-    for path in ["/proc/thread-self/net/tcp", "/proc/thread-self/net/tcp6"] {
-        let text = match std::fs::read_to_string(path) {
-            Ok(text) => text,
-            // IPv6 is compiled out or switched off.
-            Err(cause) if cause.kind() == io::ErrorKind::NotFound && path.ends_with('6') => {
-                continue;
-            }
-            Err(cause) => return Err(ConntrackError::Read { path, cause }),
-        };
-        open.extend(parse(path, &text)?);
-    }
-    Ok(open)
+/// The open TCP connections of the namespace that are not on loopback.
+fn open_connections() -> io::Result<Vec<Connection>> {
+    let all = socket_table::tcp_connections()?.into_iter();
+    let all = all.map(|[local, remote]| Connection { local, remote });
+    Ok(all.filter(|it| !it.remote.ip().is_loopback()).collect())
 }
 
-/// Parses `/proc/net/tcp` or `tcp6` and returns the non-loopback connections that can still exchange packets.
-fn parse(path: &'static str, text: &str) -> Result<Vec<Connection>, ConntrackError> {
-    let lines = text.lines().skip(1);
-    let parsed = lines.map(|line| {
-        let mut columns = line.split_whitespace().skip(1);
-        let mut endpoint = || parse_address(columns.next()?);
-        let (local, remote) = (endpoint()?, endpoint()?);
-        let state = u8::from_str_radix(columns.next()?, 16).ok()?;
-        Some((Connection { local, remote }, state))
-    });
-    let results = parsed.zip(text.lines().skip(1)).map(|(parsed, line)| {
-        parsed.ok_or_else(|| ConntrackError::Line {
-            path,
-            line: line.to_owned(),
-        })
-    });
-    let mut connections = Vec::new();
-    for parsed in results {
-        let (connection, state) = parsed?;
-        if is_active(state) && !connection.remote.ip().is_loopback() {
-            connections.push(connection);
-        }
+fn mark(socket: &mut NetlinkSocket, &Connection { local, remote }: &Connection) -> io::Result<()> {
+    let mut payload = header(local);
+    tuple(&mut payload, CTA_TUPLE_ORIG, TCP, local, remote);
+    put(
+        &mut payload,
+        CTA_MARK,
+        &OLDER_CONNECTION_MARK.value.to_be_bytes(),
+    );
+    put(
+        &mut payload,
+        CTA_MARK_MASK,
+        &OLDER_CONNECTION_MARK.mask.to_be_bytes(),
+    );
+    let request = Request {
+        operation: Operation::Update,
+        payload,
+    };
+    match request.send(socket) {
+        // It has been reset in the meantime.
+        Err(error) if error.kind() == io::ErrorKind::NotFound => Ok(()),
+        result => result,
     }
-    Ok(connections)
-}
-
-/// From linux/tcp_states.h: all but TIME_WAIT (6), CLOSE (7) and LISTEN (10).
-fn is_active(state: u8) -> bool {
-    matches!(state, 1..=5 | 8 | 9 | 11 | 12)
 }
 
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
@@ -180,6 +182,8 @@ const CTA_TUPLE_REPLY: u16 = 2;
 const CTA_STATUS: u16 = 3;
 const CTA_PROTOINFO: u16 = 4;
 const CTA_TIMEOUT: u16 = 7;
+const CTA_MARK: u16 = 8;
+const CTA_MARK_MASK: u16 = 21;
 /// IPS_SEEN_REPLY, IPS_ASSURED and IPS_CONFIRMED.
 const ENTRY_STATUS: u32 = 1 << 1 | 1 << 2 | 1 << 3;
 /// TCP_CONNTRACK_ESTABLISHED.
@@ -288,36 +292,6 @@ fn nest(buffer: &mut Vec<u8>, kind: u16, content: impl FnOnce(&mut Vec<u8>)) {
 #[cfg(test)]
 mod tests {
     use super::*;
-
-    const HEADER: &str =
-        "  sl  local_address rem_address   st tx_queue rx_queue tr tm->when retrnsmt\n";
-
-    #[test]
-    #[cfg(target_endian = "little")]
-    fn proc_net_tcp_is_parsed_for_both_families() {
-        let text = format!(
-            "{HEADER}   0: 0100007F:1F90 00000000:0000 0A 00000000:00000000 00:00000000 00000000\n\
-                1: 0A01A8C0:D431 0B01A8C0:0050 01 00000000:00000000 00:00000000 00000000\n\
-                2: 0A01A8C0:D432 0B01A8C0:0050 06 00000000:00000000 00:00000000 00000000\n\
-                3: 0100007F:D433 0100007F:0050 01 00000000:00000000 00:00000000 00000000\n"
-        );
-        let expected = Connection {
-            local: "192.168.1.10:54321".parse().unwrap(),
-            remote: "192.168.1.11:80".parse().unwrap(),
-        };
-        assert_eq!(parse("tcp", &text).unwrap(), [expected]);
-        let mapped = format!(
-            "{HEADER}0: 0000000000000000FFFF00000A01A8C0:D431 0000000000000000FFFF00000B01A8C0:0050 08 0\n"
-        );
-        assert_eq!(parse("tcp6", &mapped).unwrap(), [expected]);
-        let v6 = format!(
-            "{HEADER}0: 000077FD000000000000000002000000:0050 000077FD000000000000000001000000:D431 01 0\n"
-        );
-        let found = parse("tcp6", &v6).unwrap();
-        assert_eq!(found[0].remote, "[fd77::1]:54321".parse().unwrap());
-        let error = parse("tcp", &format!("{HEADER}0: nonsense\n")).unwrap_err();
-        assert!(error.to_string().contains("nonsense"), "{error}");
-    }
 
     #[test]
     fn an_entry_is_a_list_of_aligned_attributes() {

@@ -33,8 +33,7 @@ pub use cluster::kinds::exclusions::Exclusions as Skipped;
 use cluster::kinds::exclusions::is_interface_name;
 
 pub(crate) use self::excluded::skipped_by_linkerd;
-pub(crate) use self::host::tag_plan;
-pub use self::host::{HostOptions, TAG_TABLE, host_plan, probe_set};
+pub use self::host::{HostOptions, ProbedPod, ProbedPods, TAG_TABLE, host_plan};
 pub use self::machine::{
     Exclusions, MachineOptions, Tunnels, bridges_table, machine_plan, machine_routing,
     remove_tproxy,
@@ -154,6 +153,8 @@ pub struct PodPlan {
     /// Apart from the others, because the pod is captured also if the kernel refuses it.
     pub hold: Option<Table>,
     pub routing: Vec<Routing>,
+    /// If set, policy applies to the inbound connections from before the capture, but for these.
+    pub judged_but: Option<Skipped>,
 }
 
 /// A rule that sends replies of marked connections to a table whose only route delivers them locally.
@@ -185,6 +186,7 @@ pub fn pod_plan(options: &PodOptions) -> PodPlan {
         tables,
         hold,
         routing: routing.collect(),
+        judged_but: (options.inbound == Inbound::Captured).then(|| options.skipped.clone()),
     }
 }
 

@@ -13,8 +13,8 @@ use tracing::{info, warn};
 
 use crate::rules::istio::{HOST_CHAINS, IptablesError, IstioRules, POD_CHAINS};
 use crate::rules::model::{Action, Family, Table};
-use crate::rules::nftables::{ApplyOutcome, Drift, NftError, SetMembers, SyncOutcome};
-use crate::rules::plan::{Families, HostOptions, POD_TABLES, PodPlan, TAG_TABLE};
+use crate::rules::nftables::{ApplyOutcome, Drift, NftError};
+use crate::rules::plan::{HostOptions, POD_TABLES, PodPlan, ProbedPods, TAG_TABLE};
 use crate::rules::routes::RouteError;
 use crate::rules::{conntrack, listeners, nftables, plan, routes};
 
@@ -118,7 +118,7 @@ fn track_open_connections(plan: &PodPlan) -> Result<(), ProgramError> {
         .cloned()
         .collect();
     nftables::apply(&tracking, &[MANGLE_TABLE])?;
-    match conntrack::adopt() {
+    match conntrack::adopt(plan.judged_but.as_ref()) {
         Ok(0) => {}
         Ok(open) => info!(
             open,
@@ -252,59 +252,21 @@ pub fn inspect(netns: &Netns, plan: &PodPlan) -> Result<Vec<Drift>, ProgramError
     })
 }
 
-/// Applies the host table, and leaves the elements of its sets unchanged.
-pub(crate) fn apply_host_rules(netns: &Netns, table: &Table) -> Result<ApplyOutcome, ProgramError> {
-    let table = table.clone();
-    in_netns(netns, move || {
-        Ok(nftables::apply(std::slice::from_ref(&table), &[NAT_TABLE])?)
-    })
-}
-
-/// Applies the host tables and syncs their sets.
+/// Applies the host tables.
 pub fn apply_host(
     netns: &Netns,
     options: &HostOptions,
-    members: &SetMembers,
+    pods: &ProbedPods,
 ) -> Result<ApplyOutcome, ProgramError> {
-    let mut tables = vec![plan::host_plan(options)];
-    tables.extend(plan::tag_plan(options, members));
-    let (families, members) = (options.families, members.clone());
+    let tables = plan::host_plan(options, pods);
     in_netns(netns, move || {
-        let applied = nftables::apply(&tables, &[NAT_TABLE, TAG_TABLE])?;
-        sync_probe_sets(families, &members)?;
-        Ok(applied)
-    })
-}
-
-/// Syncs the host's probe tags and sets with these addresses.
-pub fn sync_host(
-    netns: &Netns,
-    options: &HostOptions,
-    members: &SetMembers,
-) -> Result<(), ProgramError> {
-    let tags = plan::tag_plan(options, members);
-    let (families, members) = (options.families, members.clone());
-    in_netns(netns, move || {
-        nftables::apply(tags.as_slice(), &[TAG_TABLE])?;
-        sync_probe_sets(families, &members)?;
-        Ok(())
+        Ok(nftables::apply(&tables, &[NAT_TABLE, TAG_TABLE])?)
     })
 }
 
 /// Removes our tables from the host.
 pub fn remove_host(netns: &Netns) -> Result<(), ProgramError> {
     in_netns(netns, || Ok(nftables::remove(&[NAT_TABLE, TAG_TABLE])?))
-}
-
-fn sync_probe_sets(families: Families, members: &SetMembers) -> Result<SyncOutcome, NftError> {
-    let mut changed = nftables::sync_set(NAT_TABLE, plan::probe_set(Family::V4), members)?;
-    if families == Families::Dual
-        && nftables::sync_set(NAT_TABLE, plan::probe_set(Family::V6), members)?
-            == SyncOutcome::Changed
-    {
-        changed = SyncOutcome::Changed;
-    }
-    Ok(changed)
 }
 
 pub(super) fn in_netns<T: Send + 'static>(

@@ -56,7 +56,7 @@ fn a_pod_starts_once_captured_and_served_and_is_released_when_its_label_is_remov
     let ztunnel = FakeZtunnel::start(lab.dir.path(), "");
     lab.enrol_pod(&ztunnel);
     assert!(lab.has_rules());
-    assert!(lab.node_set_contains_pod());
+    assert!(lab.node_rules_name_pod());
     lab.wait_until("annotated", || {
         lab.annotation().as_deref() == Some("enabled")
     });
@@ -297,7 +297,7 @@ fn an_agent_without_persisted_state_finds_its_pods_in_procfs() {
     );
     // The agent programs the pod and the node after it has sent the pod to ztunnel.
     lab.wait_until("the rules are installed", || {
-        lab.has_rules() && lab.node_set_contains_pod()
+        lab.has_rules() && lab.node_rules_name_pod()
     });
     assert_eq!(lab.annotation().as_deref(), Some("enabled"));
     // The pod state is persisted again.
@@ -315,7 +315,7 @@ fn a_restarted_agent_restores_its_pods_without_disruption() {
     lab.kill_agent();
     assert!(lab.has_rules());
     lab.start_agent();
-    assert!(lab.node_set_contains_pod());
+    assert!(lab.node_rules_name_pod());
     assert_eq!(
         lab.annotation().as_deref(),
         Some("enabled"),

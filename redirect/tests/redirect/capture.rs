@@ -11,10 +11,10 @@ use capture::Netns;
 use capture::contract::{NAT_TABLE, PROBE_SOURCE_V4, PROBE_SOURCE_V6};
 use capture::socket::original_dst;
 use redirect::rules::model::{Action, BaseChain, Chain, ChainKind, Family, Hook, Rule, Table};
-use redirect::rules::nftables::{ApplyOutcome, SetMembers};
+use redirect::rules::nftables::ApplyOutcome;
 use redirect::rules::plan::{
-    Dns, Families, HostOptions, Inbound, POD_TABLES, PodOptions, PodPlan, Skipped, TAG_TABLE, Udp,
-    host_plan, pod_plan, probe_set,
+    Dns, Families, HostOptions, Inbound, POD_TABLES, PodOptions, PodPlan, ProbedPod, ProbedPods,
+    Skipped, TAG_TABLE, Udp, pod_plan,
 };
 use redirect::rules::probes::{ProbeKey, ProbeOptions, ProbeSources};
 use redirect::rules::program::ProgramOutcome;
@@ -611,12 +611,37 @@ fn each_family_is_routed_on_its_own() {
     );
 }
 
+/// A pod with a probe on port 8080.
+fn probed(uid: &str) -> ProbedPod {
+    ProbedPod {
+        uid: uid.to_owned(),
+        ports: [8080].into(),
+    }
+}
+
+#[test]
+fn the_kubelets_user_is_captured_on_a_port_without_a_probe() {
+    for (host, probes) in [tagging(), Default::default()] {
+        let (pair, members) = probed_pod(probes, "uid-1");
+        program::apply_host(&pair.node, &host, &members).unwrap();
+        let database = application(&pair.pod, 5432);
+        let plaintext = proxy(&pair.pod, 15006);
+
+        for family in FAMILIES {
+            connect(&pair.node, addr(pod_ip(family), 5432)).unwrap();
+            let (_, peer) = accept(&plaintext);
+            assert_eq!(peer.ip(), node_ip(family));
+        }
+        assert_no_connection(&database);
+    }
+}
+
 #[test]
 fn probes_from_the_node_reach_a_captured_application_with_the_probe_address() {
     let pair = captured_pod();
     let host = HostOptions::default();
-    let members: SetMembers = FAMILIES
-        .map(|family| (pod_ip(family), "uid-1".to_owned()))
+    let members: ProbedPods = FAMILIES
+        .map(|family| (pod_ip(family), probed("uid-1")))
         .into();
     let applied = program::apply_host(&pair.node, &host, &members).unwrap();
     assert_eq!(applied, ApplyOutcome::Installed);
@@ -628,8 +653,8 @@ fn probes_from_the_node_reach_a_captured_application_with_the_probe_address() {
         assert_eq!(peer.ip(), probe_source(family));
         assert_ping_pong(&mut client, &mut served);
     }
-    // Once the pod is removed from the set, probes are no longer SNATed.
-    program::sync_host(&pair.node, &host, &SetMembers::new()).unwrap();
+    // Once the pod is removed, probes are no longer SNATed.
+    program::apply_host(&pair.node, &host, &ProbedPods::new()).unwrap();
     for family in FAMILIES {
         connect(&pair.node, addr(pod_ip(family), 8080)).unwrap();
         let (_, peer) = accept(&plaintext);
@@ -637,8 +662,8 @@ fn probes_from_the_node_reach_a_captured_application_with_the_probe_address() {
     }
 }
 
-/// A captured pod with these probe options, and its entries for the node's probe sets under `uid`.
-fn probed_pod(probes: ProbeOptions, uid: &str) -> (NetnsPair, SetMembers) {
+/// A captured pod with these probe options, and its entries for the node's rules under `uid`.
+fn probed_pod(probes: ProbeOptions, uid: &str) -> (NetnsPair, ProbedPods) {
     let pair = NetnsPair::new();
     program::apply(
         &pair.pod,
@@ -650,9 +675,7 @@ fn probed_pod(probes: ProbeOptions, uid: &str) -> (NetnsPair, SetMembers) {
     .unwrap();
     (
         pair,
-        FAMILIES
-            .map(|family| (pod_ip(family), uid.to_owned()))
-            .into(),
+        FAMILIES.map(|family| (pod_ip(family), probed(uid))).into(),
     )
 }
 
@@ -688,7 +711,12 @@ fn tagged_probes_keep_the_nodes_address_and_are_rewritten_without_their_tag() {
     let (host, probes) = tagging();
     let (pair, mut members) = probed_pod(probes, "uid-1");
     // More pods than a kubelet runs.
-    members.extend((0..1000).map(|n| (IpAddr::from([0xfd01, 0, 0, 0, 0, 0, 0, n]), n.to_string())));
+    members.extend((0..1000).map(|n| {
+        (
+            IpAddr::from([0xfd01, 0, 0, 0, 0, 0, 0, n]),
+            probed(&n.to_string()),
+        )
+    }));
     let server = application(&pair.pod, 8080);
     let apply = |host| program::apply_host(&pair.node, host, &members).unwrap();
     let tags = || {
@@ -707,7 +735,7 @@ fn tagged_probes_keep_the_nodes_address_and_are_rewritten_without_their_tag() {
         .unwrap()
         .unwrap();
     assert_probes_reach(&pair, &server, probe_source);
-    program::sync_host(&pair.node, &host, &members).unwrap();
+    apply(&host);
     assert_probes_reach(&pair, &server, node_ip);
 
     let rewriting = HostOptions::default();
@@ -757,51 +785,23 @@ fn probes_pass_from_configured_source_addresses() {
 }
 
 #[test]
-fn the_nodes_sets_contain_exactly_the_desired_members() {
+fn the_nodes_rules_follow_its_pods_and_can_be_removed() {
     let pair = NetnsPair::new();
-    let host = HostOptions::default();
-    let member = |n: u16, uid: &str| {
-        [
-            (
-                IpAddr::from([10, 1, (n >> 8) as u8, n as u8]),
-                uid.to_owned(),
-            ),
-            (IpAddr::from([0xfd01, 0, 0, 0, 0, 0, 0, n]), uid.to_owned()),
-        ]
+    let member = |n: u16| (IpAddr::from([0xfd01, 0, 0, 0, 0, 0, 0, n]), probed("uid-1"));
+    let rules_for = |count| {
+        let pods = (0..count).map(member).collect();
+        program::apply_host(&pair.node, &HostOptions::default(), &pods).unwrap();
+        let rules = pair
+            .node
+            .enter(|| nftables::chain_length(NAT_TABLE, "pods"));
+        rules.unwrap().unwrap()
     };
-    let many: SetMembers = (0..1000).flat_map(|n| member(n, "uid-1")).collect();
-    program::apply_host(&pair.node, &host, &many).unwrap();
-    let sync = |members: &SetMembers| {
-        let synced = pair.node.enter(|| {
-            FAMILIES.map(|family| nftables::sync_set(NAT_TABLE, probe_set(family), members))
-        });
-        synced.unwrap().map(Result::unwrap)
-    };
-    assert_eq!(sync(&many), [nftables::SyncOutcome::Unchanged; 2]);
-    // One address moves to another pod, one is added and one is removed.
-    let mut other = many.clone();
-    other.extend(member(7, "uid-2"));
-    other.extend(member(2000, "uid-3"));
-    other.retain(|ip, _| !member(8, "").iter().any(|(removed, _)| removed == ip));
-    assert_eq!(sync(&other), [nftables::SyncOutcome::Changed; 2]);
-    assert_eq!(sync(&other), [nftables::SyncOutcome::Unchanged; 2]);
-    // Repairing the rules keeps the set elements.
-    let mut damaged = host_plan(&host);
-    damaged.chains[0].rules.pop();
-    pair.node
-        .enter(|| nftables::apply(&[damaged], &[NAT_TABLE]))
-        .unwrap()
-        .unwrap();
-    program::apply_host(&pair.node, &host, &other).unwrap();
-    assert_eq!(sync(&other), [nftables::SyncOutcome::Unchanged; 2]);
+    assert_eq!(rules_for(1000), Some(1000));
+    assert_eq!(rules_for(3), Some(3));
+
     program::remove_host(&pair.node).unwrap();
-    assert_eq!(
-        pair.node
-            .enter(|| nftables::inspect(&[], &[NAT_TABLE]))
-            .unwrap()
-            .unwrap(),
-        []
-    );
+    let tables = pair.node.enter(|| nftables::existing(&[NAT_TABLE]));
+    assert_eq!(tables.unwrap().unwrap(), [""; 0]);
 }
 
 #[test]

@@ -119,7 +119,13 @@ fn a_pod_that_leaves_the_mesh() {
 
 #[test]
 fn the_node() {
-    check("host", &host_plan(&HostOptions::default()).to_string());
+    let pod = redirect::rules::plan::ProbedPod {
+        uid: "u1".to_owned(),
+        ports: [8080, 15021].into(),
+    };
+    let pods = ["10.0.0.1", "fd00::1"].map(|ip| (ip.parse().unwrap(), pod.clone()));
+    let tables = host_plan(&HostOptions::default(), &pods.into());
+    check("host", &tables[0].to_string());
 }
 
 #[test]

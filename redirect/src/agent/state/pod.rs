@@ -22,6 +22,8 @@ pub(crate) struct Pod {
     pub has_linkerd_sidecar: bool,
     /// The container ports that have a name.
     pub named_ports: Vec<(String, u16)>,
+    /// The ports that the kubelet calls, for probes and lifecycle hooks.
+    pub probed_ports: std::collections::BTreeSet<u16>,
 }
 
 /// Set by the kubelet on the mirror pod of a static pod.

@@ -23,6 +23,7 @@ fn pod(uid: &str) -> Pod {
         redirection: None,
         has_linkerd_sidecar: false,
         named_ports: Vec::new(),
+        probed_ports: [].into(),
     }
 }
 
@@ -152,11 +153,9 @@ fn new_pod_is_pending_and_uncaptured_until_ztunnel_acks() {
         Some(NetnsId { dev: 4, ino: 1 })
     );
     assert_eq!(state.desired_pods()["a"].intent, PodIntent::Serve);
-    // The address is in the host's probe set before anything is captured.
-    assert_eq!(
-        state.members(),
-        [("10.77.0.2".parse().unwrap(), "a".to_owned())].into()
-    );
+    // The address is in the host's rules for probes before anything is captured.
+    let address = "10.77.0.2".parse::<IpAddr>().unwrap();
+    assert_eq!(state.members()[&address].uid, "a");
     ack(&mut state, "a", 1, "");
     assert_eq!(
         reconcile(&mut state, RuleOrigin::New),

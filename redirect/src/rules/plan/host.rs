@@ -1,17 +1,18 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The host's part of the plan: tags or SNATs the kubelet's connections to captured pods. No I/O.
+//! The host's part of the plan: tags or SNATs the kubelet's connections to the probe and hook ports of captured pods. No I/O.
 
-use capture::contract::{NAT_TABLE, PROBE_SET_V4, PROBE_SET_V6};
+use std::collections::{BTreeMap, BTreeSet};
+use std::net::IpAddr;
 
-use super::{Families, families, rule};
+use capture::contract::NAT_TABLE;
+
+use super::{Families, rule};
 use crate::rules::model::{
-    Action, BaseChain, Chain, ChainKind, CmpOp, Family, Hook, Match, Rule, Set, Table, Tag,
-    Transport,
+    Action, BaseChain, Chain, ChainKind, CmpOp, Family, Hook, Match, Table, Tag, Transport,
 };
-use crate::rules::nftables::SetMembers;
 use crate::rules::probes::{ProbeKey, ProbeSources};
 
-/// Separate from Istio's table, because its rules depend on the pods and must stay until a starting agent knows them.
+/// Separate from the NAT table, which has the name of Istio's.
 pub const TAG_TABLE: &str = "culvert-probes";
 
 /// Options for the host rules.
@@ -36,80 +37,82 @@ impl Default for HostOptions {
     }
 }
 
-/// The set that holds captured pods' addresses of one family.
-pub fn probe_set(family: Family) -> Set {
-    let name = match family {
-        Family::V4 => PROBE_SET_V4,
-        Family::V6 => PROBE_SET_V6,
+#[derive(Debug, Clone, PartialEq, Eq)]
+pub struct ProbedPod {
+    pub uid: String,
+    /// The ports of its probes and lifecycle hooks.
+    pub ports: BTreeSet<u16>,
+}
+
+/// The captured pods of the node, by address.
+pub type ProbedPods = BTreeMap<IpAddr, ProbedPod>;
+
+/// The table that SNATs untagged probes, and the one that tags them if tagging is enabled.
+pub fn host_plan(options: &HostOptions, pods: &ProbedPods) -> Vec<Table> {
+    let untagged = match options.probe_key {
+        Some(_) => Match::Syn(Tag::NONE),
+        None => Match::Transport(Transport::Tcp),
     };
-    Set { name, family }
-}
+    let chains = |kind, priority, action: &dyn Fn(Family, &ProbedPod) -> Action| {
+        let of_kubelet = [untagged.clone(), Match::SocketOwner(options.kubelet_uid)];
+        vec![
+            Chain {
+                name: "postrouting",
+                base: Some(BaseChain {
+                    kind,
+                    hook: Hook::Postrouting,
+                    priority,
+                }),
+                // All other packets traverse only this rule.
+                rules: vec![rule(of_kubelet, Action::Jump(PODS))],
+            },
+            pods_chain(options.families, pods, action),
+        ]
+    };
 
-/// The table that SNATs untagged probes. The elements of its sets are synced separately.
-pub fn host_plan(options: &HostOptions) -> Table {
-    let families = families(options.families);
-    let rules = families.clone().map(|family| {
-        let untagged = match options.probe_key {
-            Some(_) => Match::Syn(Tag::NONE),
-            None => Match::Transport(Transport::Tcp),
-        };
-        rule(
-            [
-                untagged,
-                Match::SocketOwner(options.kubelet_uid),
-                Match::DestinationIn(probe_set(family)),
-            ],
-            Action::Snat(options.probe_sources.for_family(family)),
-        )
-    });
-    Table {
+    let mut tables = vec![Table {
         name: NAT_TABLE,
-        sets: families.map(probe_set).collect(),
-        chains: vec![postrouting(ChainKind::Nat, 100, rules.collect())],
-    }
-}
-
-/// The table that tags probes to these pods, if tagging is enabled. All other packets traverse only one rule.
-pub(crate) fn tag_plan(options: &HostOptions, members: &SetMembers) -> Option<Table> {
-    const PODS: &str = "pods";
-    let key = options.probe_key.as_ref()?;
-    let probe = [
-        Match::Syn(Tag::NONE),
-        Match::SocketOwner(options.kubelet_uid),
-    ];
-    let tags = members.iter().map(|(address, uid)| {
-        rule(
-            [Match::Destination(CmpOp::Eq, *address)],
-            Action::Tag(key.tag(uid)),
-        )
-    });
-    Some(Table {
+        sets: Vec::new(),
+        chains: chains(ChainKind::Nat, 100, &|family, _| {
+            Action::Snat(options.probe_sources.for_family(family))
+        }),
+    }];
+    tables.extend(options.probe_key.as_ref().map(|key| Table {
         name: TAG_TABLE,
         sets: Vec::new(),
-        chains: vec![
-            // Runs before SNAT. A filter chain, because it must also see retransmitted SYNs.
-            postrouting(
-                ChainKind::Filter,
-                -150,
-                vec![rule(probe, Action::Jump(PODS))],
-            ),
-            Chain {
-                name: PODS,
-                base: None,
-                rules: tags.collect(),
-            },
-        ],
-    })
+        // Runs before SNAT. A filter chain, because it must also see retransmitted SYNs.
+        chains: chains(ChainKind::Filter, -150, &|_, pod| {
+            Action::Tag(key.tag(&pod.uid))
+        }),
+    }));
+    tables
 }
 
-fn postrouting(kind: ChainKind, priority: i32, rules: Vec<Rule>) -> Chain {
+const PODS: &str = "pods";
+
+fn pods_chain(
+    families: Families,
+    pods: &ProbedPods,
+    action: &dyn Fn(Family, &ProbedPod) -> Action,
+) -> Chain {
+    let mut rules = Vec::new();
+    for (address, pod) in pods {
+        let family = match (address, families) {
+            (IpAddr::V4(_), _) => Family::V4,
+            (IpAddr::V6(_), Families::Dual) => Family::V6,
+            (IpAddr::V6(_), Families::V4) => continue,
+        };
+        rules.extend(pod.ports.iter().map(|port| {
+            let probe = [
+                Match::Destination(CmpOp::Eq, *address),
+                Match::DestinationPort(Transport::Tcp, CmpOp::Eq, *port),
+            ];
+            rule(probe, action(family, pod))
+        }));
+    }
     Chain {
-        name: "postrouting",
-        base: Some(BaseChain {
-            kind,
-            hook: Hook::Postrouting,
-            priority,
-        }),
+        name: PODS,
+        base: None,
         rules,
     }
 }

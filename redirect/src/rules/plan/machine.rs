@@ -69,6 +69,8 @@ impl Exclusions {
 pub fn machine_plan(options: &MachineOptions) -> PodPlan {
     PodPlan {
         hold: None,
+        // One of them may be the SSH session that starts the capture.
+        judged_but: None,
         tables: vec![
             mangle_table(options),
             nat_table(options),

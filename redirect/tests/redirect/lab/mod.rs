@@ -19,7 +19,7 @@ use proto::zds::workload_request::Payload;
 use redirect::cni::api;
 use redirect::rules::model::Family;
 use redirect::rules::nftables;
-use redirect::rules::plan::{POD_TABLES, probe_set};
+use redirect::rules::plan::POD_TABLES;
 use serde_json::{Value, json};
 
 use crate::support::{FAMILIES, HANG_TIMEOUT, NetnsPair, connect, pod_ip};
@@ -123,7 +123,8 @@ impl Lab {
         metadata["namespace"] = "shop".into();
         let pod = json!({
             "apiVersion": "v1", "kind": "Pod", "metadata": metadata, "status": status,
-            "spec": {"nodeName": "a", "serviceAccountName": "clerk", "containers": [{"name": "web", "image": "web"}]},
+            "spec": {"nodeName": "a", "serviceAccountName": "clerk", "containers": [
+                {"name": "web", "image": "web", "readinessProbe": {"tcpSocket": {"port": 8080}}}]},
         });
         self.apply(&format!("pod-{name}.json"), &pod.to_string());
     }
@@ -346,13 +347,10 @@ impl Lab {
             .is_empty()
     }
 
-    pub(crate) fn node_set_contains_pod(&self) -> bool {
-        let members = [(pod_ip(Family::V4), "u1".to_owned())].into();
-        let synced = self
-            .pair
-            .node
-            .enter(|| nftables::sync_set(NAT_TABLE, probe_set(Family::V4), &members));
-        synced.unwrap().unwrap() == nftables::SyncOutcome::Unchanged
+    pub(crate) fn node_rules_name_pod(&self) -> bool {
+        let node = &self.pair.node;
+        let rules = node.enter(|| nftables::chain_length(NAT_TABLE, "pods"));
+        rules.unwrap().unwrap().is_some_and(|rules| rules > 0)
     }
 }
 
