@@ -77,6 +77,10 @@ pub const PEER_AUTHENTICATION_PREFIX: &str = "converted_peer_authentication_";
 /// The name of the policy that closes the pods which a RequestAuthentication with a required token selects is this, followed by
 /// that object's name.
 pub const REQUIRED_TOKEN_PREFIX: &str = "culvert_required_token_";
+/// The name of a Service's [`security::Guard`] is this, followed by the Service's name.
+pub const GUARD_PREFIX: &str = "culvert_guard_";
+/// The name of the resource that carries an AuthorizationPolicy for guards is this, followed by that object's name.
+pub const WHOLE_POLICY_PREFIX: &str = "culvert_whole_";
 /// Starts the name of a policy that admits only a pod's waypoints.
 pub const REQUIRE_WAYPOINT_PREFIX: &str = "culvert_require_waypoint";
 

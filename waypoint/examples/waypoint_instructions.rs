@@ -183,6 +183,7 @@ fn record_history(times: usize) {
                 destination_ips: &[],
                 destination_port: 80,
                 trust_domains: &[],
+                address_owner: None,
                 server_name: ServerName::Absent,
                 request: Some(rbac::RequestAttrs {
                     method: "GET",

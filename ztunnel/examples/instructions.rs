@@ -69,6 +69,7 @@ fn requests(times: usize) {
     let request = ConnectRequest {
         payload: hbone::wire::Payload::Tcp,
         caller_address: None,
+        checks: None,
         authority: "10.1.2.3:8080".parse().unwrap(),
         baggage: Some(Baggage {
             cluster: text("Kubernetes"),
@@ -190,17 +191,14 @@ fn authorizations(times: usize) {
 
 /// Records connections from eight clients in turn in a pod's access history.
 fn access_history(times: usize) {
-    let from_client = |client: u8| InboundAttributes {
-        is_sent_to_waypoint: false,
-        source_ip: [10, 1, 0, client].into(),
-        identity: Some(
-            format!("spiffe://cluster.local/ns/shop/sa/account-{client}")
-                .parse()
-                .unwrap(),
-        ),
-        claimed_caller: None,
-        claimed_rules: None,
-        destination: ([10, 1, 1, 1], 8080).into(),
+    let from_client = |client: u8| {
+        let identity = format!("spiffe://cluster.local/ns/shop/sa/account-{client}");
+        InboundAttributes::new(
+            [10, 1, 0, client].into(),
+            Some(identity.parse().unwrap()),
+            ([10, 1, 1, 1], 8080).into(),
+            network_policy::Protocol::Tcp,
+        )
     };
     let all: Vec<InboundAttributes> = (0..8).map(from_client).collect();
     let mut history = AccessHistory::new();

@@ -48,6 +48,6 @@ mod telemetry;
 
 pub use self::failure::Socks5Error;
 pub use self::pods::zds::fuzzing as zds_fuzzing;
-pub use self::proxy::connections::InboundAttributes;
+pub use self::proxy::judge::InboundAttributes;
 pub use self::proxy::resume::fuzz_batch;
 pub use self::proxy::socks5::handshake as socks5_handshake;

@@ -13,15 +13,17 @@
 
 pub(crate) mod connections;
 pub(crate) mod context;
+mod detour;
 pub(crate) mod dns;
 pub(crate) mod dry_run;
 pub(crate) mod egress;
 pub(crate) mod held_syns;
 pub(crate) mod inbound;
+pub(crate) mod judge;
 mod linkerd;
 pub(crate) mod network_policies;
 pub(crate) mod new_waypoints;
-mod open_routes;
+pub(crate) mod older_connections;
 pub(crate) mod outbound;
 pub(crate) mod passthrough;
 pub(crate) mod relay;

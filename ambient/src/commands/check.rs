@@ -11,6 +11,7 @@ mod held_syns;
 mod install;
 mod linkerd;
 mod nodes;
+mod older_connections;
 
 use std::fmt::Write as _;
 

@@ -208,7 +208,11 @@ fn execute(arguments: &Arguments, plan: &Plan) -> CommandResult {
     let gateways = is_awaited
         .then(|| Gateways::read(cluster, plan))
         .transpose()?;
-    apply(cluster, plan, *timeout)?;
+    let findings = apply(cluster, plan, gateways.as_ref(), *timeout)?;
+    if !check::is_healthy(&findings) {
+        let hint = format!("ztunnel is unchanged. {RETRY}");
+        return Ok(failure(&findings, &hint));
+    }
     if arguments.no_wait {
         return Ok((
             format!(
@@ -217,10 +221,19 @@ fn execute(arguments: &Arguments, plan: &Plan) -> CommandResult {
             ExitCode::SUCCESS,
         ));
     }
-    verify(arguments, plan, gateways.as_ref())
+    verify(arguments, plan)
 }
 
-fn apply(cluster: &Cluster, plan: &Plan, timeout: Duration) -> Result<(), Error> {
+const RETRY: &str = "`ambient check` has more details, and `ambient upgrade` tries again.";
+
+/// With `gateways`, ztunnel follows only when those have been replaced, because it relies on waypoints of its own release.
+/// Returns why they have not been.
+fn apply(
+    cluster: &Cluster,
+    plan: &Plan,
+    gateways: Option<&Gateways>,
+    timeout: Duration,
+) -> Result<Vec<Finding>, Error> {
     note(format_args!(
         "applying {} CRDs and {} other objects",
         plan.crds.len(),
@@ -232,6 +245,26 @@ fn apply(cluster: &Cluster, plan: &Plan, timeout: Duration) -> Result<(), Error>
 
     objects::apply(cluster, &plan.crds)?;
     objects::wait_until_established(cluster, &plan.crds, timeout)?;
+    if let Some(gateways) = gateways {
+        let named = |kind: &str, name: &str, object: &serde_json::Value| {
+            let id = objects::Id::of(object);
+            id.kind == kind && id.name == format!("{name}{}", plan.settings.suffix)
+        };
+        let mut first = plan.objects.clone();
+        first.retain(|object| !named("DaemonSet", "ztunnel", object));
+        objects::apply(cluster, &first)?;
+
+        first.retain(|object| named("Deployment", "istiod", object));
+        let mut findings = rollout::wait(cluster, &first, timeout);
+        if check::is_healthy(&findings) {
+            findings = gateways
+                .wait(cluster, plan, timeout)
+                .inspect_err(|_| note(RETRY))?;
+        }
+        if !check::is_healthy(&findings) {
+            return Ok(findings);
+        }
+    }
     objects::apply(cluster, &plan.objects)?;
 
     let obsolete = Vec::from_iter(plan.obsolete.iter().map(|entry| entry.id.clone()));
@@ -239,19 +272,15 @@ fn apply(cluster: &Cluster, plan: &Plan, timeout: Duration) -> Result<(), Error>
         .iter()
         .for_each(|id| note(format_args!("deleting {id}")));
     objects::delete(cluster, &obsolete, timeout)?;
-    plan.record.write(cluster)
+    plan.record.write(cluster)?;
+    Ok(Vec::new())
 }
 
-fn verify(arguments: &Arguments, plan: &Plan, gateways: Option<&Gateways>) -> CommandResult {
-    const RETRY: &str = "The objects are applied. `ambient check` has more details, and `ambient upgrade` tries again.";
-    let mut findings = rollout::wait(&arguments.cluster, &plan.objects, arguments.timeout);
-    if let Some(gateways) = gateways.filter(|_| check::is_healthy(&findings)) {
-        findings = gateways
-            .wait(&arguments.cluster, plan, arguments.timeout)
-            .inspect_err(|_| note(RETRY))?;
-    }
+fn verify(arguments: &Arguments, plan: &Plan) -> CommandResult {
+    let retry = &*format!("The objects are applied. {RETRY}");
+    let findings = rollout::wait(&arguments.cluster, &plan.objects, arguments.timeout);
     if !check::is_healthy(&findings) {
-        return Ok(failure(&findings, RETRY));
+        return Ok(failure(&findings, retry));
     }
     if plan.settings.labelled_nodes {
         let next = "Its node agents and ztunnels run only on labelled nodes: see docs/guides/migrating-from-istio.md.";
@@ -264,9 +293,9 @@ fn verify(arguments: &Arguments, plan: &Plan, gateways: Option<&Gateways>) -> Co
     let mut text = String::new();
     if !arguments.skip_test {
         let findings = connectivity::with_defaults(&arguments.cluster, arguments.timeout)
-            .inspect_err(|_| note(RETRY))?;
+            .inspect_err(|_| note(retry))?;
         if !check::is_healthy(&findings) {
-            return Ok(failure(&findings, RETRY));
+            return Ok(failure(&findings, retry));
         }
         text = check::table(&findings) + "\n";
     }

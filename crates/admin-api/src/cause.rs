@@ -36,6 +36,8 @@ pub enum Code {
     PlaintextRefused,
     /// The pod accepts traffic only from its waypoint.
     WaypointRequired,
+    /// A policy of the port needs a waypoint, and none can check the call.
+    NoWaypoint,
     /// A policy that applies has not arrived from the control plane.
     PolicyMissing,
     /// An open connection is no longer allowed.

@@ -50,6 +50,8 @@ pub struct TunnelClaims {
     pub caller_address: Option<IpAddr>,
     /// The digest of the endpoint's request rules that a waypoint has enforced.
     pub enforced_rules: Option<u64>,
+    /// The policies that a waypoint has applied, or is to apply, as in the tunnel's header.
+    pub checks: Option<String>,
     /// For an east-west gateway: the proxy that the call has passed.
     pub passed: Option<Passed>,
     /// For an east-west gateway: the endpoint that the client has picked.

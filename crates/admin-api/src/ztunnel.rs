@@ -184,6 +184,9 @@ pub struct Connections {
     pub outbound: Vec<Connection>,
 }
 
+/// The [`Connection::protocol`] of a connection from before its server joined the mesh.
+pub const UNCAPTURED: &str = "UNCAPTURED";
+
 /// An open connection.
 #[derive(Debug, Serialize, Deserialize)]
 #[serde(rename_all = "camelCase")]

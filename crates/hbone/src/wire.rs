@@ -36,6 +36,7 @@ const CAPSULE_PROTOCOL: HeaderName = HeaderName::from_static("capsule-protocol")
 const CALLER: HeaderName = HeaderName::from_static("x-culvert-caller");
 const CALLER_ADDRESS: HeaderName = HeaderName::from_static("x-culvert-caller-address");
 const ENFORCED: HeaderName = HeaderName::from_static("x-culvert-enforced");
+const CHECKS: HeaderName = HeaderName::from_static("x-culvert-checks");
 const SOURCE: HeaderName = HeaderName::from_static("x-istio-source");
 const ENDPOINT: HeaderName = HeaderName::from_static("x-culvert-endpoint");
 
@@ -68,10 +69,12 @@ pub struct ConnectRequest {
     pub network: Option<String>,
     /// The identity on whose behalf a waypoint connects. Only as trustworthy as the peer that sends it.
     pub caller: Option<SpiffeId>,
-    /// The address from which that client reached the waypoint, for NetworkPolicies. As trustworthy as `caller`.
+    /// The address of that client. As trustworthy as `caller`.
     pub caller_address: Option<IpAddr>,
     /// The digest of the destination's rules that a waypoint enforces on this stream's requests. As trustworthy as `caller`.
     pub enforced: Option<u64>,
+    /// The policies that a waypoint has applied to this stream, or is to apply. As trustworthy as `caller`.
+    pub checks: Option<Box<str>>,
     /// What an east-west gateway is asked for besides the service.
     pub gateway: Option<Box<GatewayRequest>>,
 }
@@ -154,6 +157,7 @@ impl ConnectRequest {
             caller: None,
             caller_address: None,
             enforced: None,
+            checks: None,
             gateway: None,
         }
     }
@@ -203,6 +207,9 @@ impl ConnectRequest {
         if let Some(digest) = self.enforced {
             headers.insert(ENFORCED, digest.into());
         }
+        if let Some(checks) = &self.checks {
+            headers.insert(CHECKS, HeaderValue::from_bytes(checks.as_bytes())?);
+        }
         if let Some(gateway) = &self.gateway {
             gateway.write(headers);
         }
@@ -239,6 +246,10 @@ impl ConnectRequest {
             caller_address: single_value(headers, &CALLER_ADDRESS)
                 .and_then(|address| address.parse().ok()),
             enforced: single_value(headers, &ENFORCED).and_then(|digest| digest.parse().ok()),
+            // An unreadable one must not count as absent.
+            checks: headers
+                .contains_key(CHECKS)
+                .then(|| single_value(headers, &CHECKS).unwrap_or_default().into()),
             gateway: GatewayRequest::read(headers).boxed(),
         })
     }

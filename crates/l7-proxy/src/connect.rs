@@ -7,6 +7,7 @@ use std::slice;
 use std::sync::Arc;
 use std::time::Duration;
 
+use admin_api::cause::Code;
 use hbone::wire::{Authority, ConnectRequest, Forwarded, PORT};
 use hbone::{GatewayTarget, OpenError};
 use http::HeaderMap;
@@ -19,6 +20,8 @@ use l7_rules::traffic::tls::TlsSettings;
 use l7_rules::traffic::{ConnectionSettings, LbPolicy, ProxyProtocol};
 use linkerd_bridge::Payload;
 use linkerd_bridge::header::SessionProtocol;
+use mesh::guard::Checks;
+use mesh::policy::CallerNeed;
 use mesh::{Endpoint, Service};
 use proxy_core::config::AdminPorts;
 use proxy_core::fallback_dial::FallbackDial;
@@ -31,16 +34,16 @@ use tokio::time::timeout;
 use crate::destination::Destination;
 use crate::dial_guard::ForbiddenAddress;
 use crate::dialer::{DirectDialer, dial, tunnel_key};
-use crate::downstream::DownstreamPeer;
+use crate::downstream::{DownstreamConnection, DownstreamPeer};
 use crate::endpoints::{
     BreakerPermit, ClientTarget, DestinationState, EndpointGuard, EndpointLocation, PickInput,
     PickedEndpoint, ResolvedEndpoint, UpstreamTransport, client_target, declared,
 };
 use crate::failover;
-use crate::failure::Failure;
+use crate::failure::{Denial, Failure};
 use crate::policy::inbound::InboundCaller;
-use crate::policy::network;
 use crate::policy::request_rules::EndpointRules;
+use crate::policy::{endpoint, network};
 use crate::proxy::Proxy;
 use crate::state::own_workload;
 use crate::upstream::tls::TlsClient;
@@ -69,18 +72,26 @@ pub(crate) struct UpstreamConnection {
 /// Connects to an endpoint of the destination. After a connect failure, when no data was sent yet, tries another.
 /// `target` applies to destinations whose endpoint the client chooses.
 pub(crate) fn connect(
-    proxy: &Proxy,
-    downstream: &DownstreamPeer,
+    downstream: &DownstreamConnection,
     destination: &Destination,
     target: ClientTarget<'_>,
 ) -> impl Future<Output = Result<UpstreamConnection, Failure>> {
-    connect_for(proxy, downstream, destination, target, None)
+    let DownstreamConnection { proxy, peer, .. } = downstream;
+    connect_for(
+        proxy,
+        peer,
+        downstream.connection_checks(),
+        destination,
+        target,
+        None,
+    )
 }
 
-/// Like [`connect`]. TLS origination negotiates `version`.
+/// Like [`connect`], after these checks. TLS origination negotiates `version`.
 pub(crate) async fn connect_for(
     proxy: &Proxy,
     downstream: &DownstreamPeer,
+    checks: Option<Arc<Checks>>,
     destination: &Destination,
     target: ClientTarget<'_>,
     version: Option<HttpVersion>,
@@ -108,7 +119,7 @@ pub(crate) async fn connect_for(
         let (endpoint, domain) = (picked.endpoint(), picked.domain.clone());
         let attempt = async {
             let mut resolved = resolve(proxy, downstream, destination, picked).await?;
-            authorize(proxy, downstream, &mut resolved)?;
+            authorize(proxy, downstream, checks.as_ref(), &mut resolved)?;
             let options = (&policy.connections, version);
             let connecting = connect_endpoint(proxy, downstream, destination, options, &resolved);
             let connected = match domain {
@@ -208,6 +219,7 @@ pub(crate) fn pick(
 pub(crate) fn authorize(
     proxy: &Proxy,
     downstream: &DownstreamPeer,
+    checks: Option<&Arc<Checks>>,
     endpoint: &mut ResolvedEndpoint,
 ) -> Result<(), Failure> {
     let xds = proxy.state.read();
@@ -217,7 +229,21 @@ pub(crate) fn authorize(
     };
     network::authorize(&xds, &proxy.local, caller, endpoint)?;
 
-    let Some(rules) = EndpointRules::find(&xds, &endpoint.workload, endpoint.address.port()) else {
+    if checks.is_some_and(|checks| checks.needs_allow_rule) {
+        return Err(Failure::Denied(Denial::new(
+            Code::NoAllowRule,
+            "denied: the endpoint's policies allow this client only some HTTP requests",
+        )));
+    }
+    // The stream is not shared, so it names the client for any later policy too.
+    endpoint::report(caller, checks, CallerNeed::Address, endpoint);
+
+    let Some(rules) = EndpointRules::find(
+        &xds,
+        &proxy.local,
+        &endpoint.workload,
+        endpoint.address.port(),
+    ) else {
         return Ok(());
     };
     rules.at(endpoint.address).check_connection(caller)
@@ -526,6 +552,7 @@ async fn open_transport(
             caller,
             caller_address,
             enforced,
+            checks,
         } => {
             let address = SocketAddr::new(to.ip(), PORT);
             let key = tunnel_key(&proxy.local, expected, address);
@@ -533,6 +560,7 @@ async fn open_transport(
                 caller: caller.clone(),
                 caller_address: *caller_address,
                 enforced: enforced.map(|digest| digest.0),
+                checks: checks.as_ref().map(|checks| checks.encode()),
                 ..request_for(Authority::from(to))
             };
             let opened = pool.open(&key, &DirectDialer, request).await;

@@ -71,6 +71,10 @@ fn network_plugins(downstream: &DownstreamConnection) -> Option<EffectivePolicie
     let waypoint_wide = EffectivePolicies::lookup(&downstream.proxy.state.read(), None).ok()?;
     let policies = match &downstream.destination {
         Destination::Service { config, .. } => waypoint_wide.for_service(config),
+        Destination::Workload {
+            detour: Some(_), ..
+        } => EffectivePolicies::of(&downstream.proxy.state.read(), downstream.tracked.attrs())
+            .ok()?,
         _ => waypoint_wide,
     };
     let port = downstream.destination.port_number();
@@ -127,7 +131,9 @@ pub(crate) fn protocol(destination: &Destination, peer: &DownstreamPeer) -> Prot
         };
     }
     let Some(port) = destination.port() else {
-        return Protocol::Detect;
+        return destination
+            .detour()
+            .map_or(Protocol::Detect, |detour| detour.protocol);
     };
     let client_namespace = peer.namespace();
     match port.table(client_namespace) {
@@ -207,12 +213,11 @@ async fn detect_and_serve<T: Transport>(
 
 /// Whether a request that is relayed as TCP would skip token rules, an authorizer or HTTP plugins.
 fn checks_requests(downstream: &DownstreamConnection) -> bool {
-    let attrs = downstream.tracked.attrs();
-    let policies =
-        EffectivePolicies::lookup(&downstream.proxy.state.read(), attrs.service.as_ref());
-    policies
-        .ok()
-        .is_none_or(|policies| policies.checks_requests(attrs))
+    let xds = downstream.proxy.state.read();
+    downstream.tracked.attrs().views().any(|attrs| {
+        let policies = EffectivePolicies::of(&xds, attrs).ok();
+        policies.is_none_or(|policies| policies.checks_requests(attrs))
+    })
 }
 
 async fn sniff(
@@ -231,9 +236,8 @@ async fn sniff(
         if is_http {
             sleep(SPECULATIVE_CONNECT_DELAY).await;
         }
-        let (proxy, peer) = (&downstream.proxy, &downstream.peer);
-        let target = peer.requested(None);
-        connect::connect(proxy, peer, &downstream.destination, target).await
+        let target = downstream.peer.requested(None);
+        connect::connect(downstream, &downstream.destination, target).await
     };
     let mut connecting = pin!(connecting);
     let stop = downstream.tracked.stop();
@@ -317,7 +321,9 @@ pub(crate) fn cache_key(destination: &Destination) -> String {
         Destination::Service { service, port, .. } | Destination::Routed { service, port, .. } => {
             format!("{}:{port}", service.key())
         }
-        Destination::Workload { workload, address } => {
+        Destination::Workload {
+            workload, address, ..
+        } => {
             format!("{}:{}", workload.uid, address.port())
         }
         Destination::Listener(client) => client.listener.name.to_string(),

@@ -14,9 +14,11 @@ use std::sync::{Arc, LazyLock};
 use hbone::wire::Authority;
 use l7_rules::attributes::TlsSession;
 use l7_rules::gateway::{Handshake, Listener};
+use l7_rules::plugin::PluginKind;
 use l7_rules::route;
-use l7_rules::route::Port;
+use l7_rules::route::{Port, Protocol};
 use l7_rules::traffic::TrafficPolicy;
+use mesh::guard::{CheckedPort, Checks};
 use mesh::{AddressOwner, GatewayAddress, Service, Store, Workload};
 use spiffe::SpiffeId;
 
@@ -47,9 +49,21 @@ pub enum Destination {
     Workload {
         workload: Arc<Workload>,
         address: SocketAddr,
+        /// Set if its ztunnel sends the connection here only for policies.
+        detour: Option<Arc<Detour>>,
     },
     /// A listener of an ingress gateway. Only its routes lead to endpoints.
     Listener(Arc<ListenerClient>),
+}
+
+/// The checks that a workload's ztunnel asks for. No route, retry or limit of a Service applies.
+#[derive(Debug)]
+pub struct Detour {
+    pub(crate) checks: Checks,
+    /// One for each of `checks.ports`, which is not empty.
+    pub(crate) services: Vec<Option<Arc<Service>>>,
+    /// As the first Service declares it.
+    pub(crate) protocol: Protocol,
 }
 
 /// A connection from outside the mesh to a listener.
@@ -115,6 +129,7 @@ impl Destination {
                 Ok(Self::Workload {
                     workload,
                     address: *address,
+                    detour: None,
                 })
             }
             (AddressOwner::Workload(workload), Authority::Host(..)) => {
@@ -157,17 +172,7 @@ impl Destination {
             .filter(|workload| workload.identity == *identity)
             .ok_or(UnservedError::UnknownAddress(address))?;
 
-        let keys = workload
-            .services
-            .iter()
-            .map(|membership| &membership.service);
-        let mut services = keys.filter_map(|key| mesh.service(&key.namespace, &key.hostname));
-        if !services.any(|service| is_bound(mesh, service, pod))
-            && !workload
-                .waypoint
-                .iter()
-                .any(|waypoint| points_to(mesh, waypoint, pod))
-        {
+        if !serves(mesh, workload, pod) {
             return Err(UnservedError::NotBound {
                 destination: format!("workload {}", workload.uid),
                 waypoint: format!("{}/{}", local.namespace, local.gateway),
@@ -176,7 +181,95 @@ impl Destination {
         Ok(Self::Workload {
             workload: Arc::clone(workload),
             address,
+            detour: None,
         })
+    }
+
+    /// The same for a detour that the workload starts for a port of its own.
+    ///
+    /// # Errors
+    /// Also if `checks` name a Service that is not the workload's, or not served here.
+    pub fn of_detour(
+        xds: &XdsState,
+        local: &LocalInfo,
+        (identity, from): (&SpiffeId, IpAddr),
+        authority: &Authority,
+        checks: &Checks,
+    ) -> Result<Self, UnservedError> {
+        let not_bound = |destination: String| UnservedError::NotBound {
+            destination,
+            waypoint: format!("{}/{}", local.namespace, local.gateway),
+        };
+        let refused = || not_bound(format!("the detour of {from} for {authority}"));
+        let Authority::Addr(address) = authority else {
+            return Err(refused());
+        };
+        let Self::Workload {
+            workload, address, ..
+        } = Self::of_sender(xds, local, identity, *address)?
+        else {
+            return Err(refused());
+        };
+        if checks.ports.is_empty() || !workload.addresses.contains(&from.to_canonical()) {
+            return Err(refused());
+        }
+
+        let pod = own_workload(&xds.mesh, local)?;
+        let mut services = Vec::new();
+        let mut first = None;
+        for CheckedPort { service, port } in &checks.ports {
+            let Some(key) = service else {
+                services.push(None);
+                continue;
+            };
+            let service = xds.mesh.service(&key.namespace, &key.hostname);
+            let service = service.filter(|service| {
+                is_bound(&xds.mesh, service, pod)
+                    && workload.ports_for(&key.namespace, &key.hostname).is_some()
+            });
+            let service = service.ok_or_else(|| not_bound(format!("service {key}")))?;
+            let config = xds.service(key)?;
+            let protocol = config.port(*port).map(|port| port.protocol);
+            let protocol = protocol.ok_or_else(|| UnservedError::NoPort {
+                service: key.clone(),
+                port: *port,
+            })?;
+
+            // Only the first Service's network plugins see the connection.
+            let network_plugins = config.plugins.select(PluginKind::Network, *port);
+            let network_plugins = Vec::from_iter(network_plugins.map(|plugin| plugin.name.clone()));
+            let (_, running) = first.get_or_insert((protocol, network_plugins.clone()));
+            if let Some(skipped) = network_plugins.iter().find(|name| !running.contains(name)) {
+                return Err(UnservedError::Rejected(format!(
+                    "several Services guard the port, and only {key} has the network plugin {skipped}"
+                )));
+            }
+            services.push(Some(Arc::clone(service)));
+        }
+
+        let detour = Detour {
+            checks: checks.clone(),
+            services,
+            protocol: first.map_or(Protocol::Detect, |(protocol, _)| protocol),
+        };
+        Ok(Self::Workload {
+            workload,
+            address,
+            detour: Some(Arc::new(detour)),
+        })
+    }
+
+    pub(crate) fn detour(&self) -> Option<&Detour> {
+        match self {
+            Self::Workload { detour, .. } => detour.as_deref(),
+            _ => None,
+        }
+    }
+
+    /// The service that the client has called, or the first that guards the port of a detour.
+    pub(crate) fn called_service(&self) -> Option<&Arc<Service>> {
+        self.service()
+            .or_else(|| self.detour()?.services.first()?.as_ref())
     }
 
     /// The service, unless the destination is a workload or a listener.
@@ -209,6 +302,10 @@ impl Destination {
     pub(crate) fn port_number(&self) -> u16 {
         match self {
             Self::Service { port, .. } | Self::Routed { port, .. } => *port,
+            Self::Workload {
+                detour: Some(detour),
+                ..
+            } => detour.checks.ports[0].port,
             Self::Workload { address, .. } => address.port(),
             Self::Listener(client) => client.listener.port,
         }
@@ -235,6 +332,20 @@ fn resolve_host(
         });
     let service = service.ok_or_else(|| UnservedError::UnknownHost(host.to_owned()))?;
     Ok(AddressOwner::Service(service.clone()))
+}
+
+/// Whether the workload or one of its services is bound to a waypoint that this pod belongs to.
+pub(crate) fn serves(mesh: &Store, workload: &Workload, pod: &Workload) -> bool {
+    let keys = workload
+        .services
+        .iter()
+        .map(|membership| &membership.service);
+    let mut services = keys.filter_map(|key| mesh.service(&key.namespace, &key.hostname));
+    services.any(|service| is_bound(mesh, service, pod))
+        || workload
+            .waypoint
+            .iter()
+            .any(|waypoint| points_to(mesh, waypoint, pod))
 }
 
 /// Whether the service is bound to a waypoint that this pod belongs to.

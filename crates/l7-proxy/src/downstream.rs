@@ -10,6 +10,7 @@ use std::sync::{Arc, OnceLock};
 use hbone::wire::{Authority, Baggage, TraceParent};
 use http::HeaderValue;
 use l7_rules::attributes;
+use mesh::guard::Checks;
 use ops::workers::WorkerId;
 use proxy_core::telemetry::WorkloadLabels;
 use spiffe::{LinkerdDomain, SpiffeId};
@@ -21,8 +22,9 @@ use crate::endpoints::{ClientTarget, Reach};
 use crate::failure::Denial;
 use crate::failure::Failure;
 use crate::labels::peer_attributes;
-use crate::policy::ConnectionAttrs;
+use crate::policy::endpoint::{self, Admission};
 use crate::policy::tracker::TrackedConnection;
+use crate::policy::{ConnectionAttrs, EffectivePolicies};
 use crate::proxy::Proxy;
 use crate::request_history::ServiceHistory;
 use crate::state::own_workload;
@@ -107,6 +109,8 @@ impl DownstreamPeer {
         ConnectionAttrs {
             source_ip: self.addr.ip(),
             identity: self.identity.clone(),
+            address_owner: None,
+            detour: None,
             destination,
             destination_ips: [destination.ip()].into(),
             service: None,
@@ -133,6 +137,8 @@ pub(crate) struct DownstreamConnection {
     pub(crate) info: ConnectionInfo,
     client_headers: OnceLock<ClientHeaders>,
     attributes: OnceLock<Arc<attributes::Connection>>,
+    /// One for each [`Admission`].
+    checks: [[OnceLock<Arc<Checks>>; 2]; 2],
     /// `None` while Linkerd support is off.
     pub(crate) linkerd_client: Option<Box<LinkerdClient>>,
     is_retired: AtomicBool,
@@ -240,6 +246,14 @@ impl DownstreamConnection {
         {
             attrs.protocol = network_policy::Protocol::Udp;
         }
+        if peer.identity.is_none() {
+            let xds = proxy.state.read();
+            attrs.address_owner =
+                endpoint::address_owner(&xds, &proxy.local, (&attrs).into()).cloned();
+        }
+        if let Some(detour) = destination.detour() {
+            attrs = endpoint::detour_views(&attrs, detour);
+        }
         if let Some(service) = destination.service() {
             attrs.service = Some(service.key());
             if let Authority::Host(..) = &peer.authority {
@@ -247,7 +261,7 @@ impl DownstreamConnection {
             }
         }
         let tracked = proxy.connections.track(attrs);
-        let service = destination.service();
+        let service = destination.called_service();
         let history = service.and_then(|service| proxy.history.for_service(&service.key()));
         Self {
             info: peer.connection_info(),
@@ -260,9 +274,39 @@ impl DownstreamConnection {
             history,
             client_headers: OnceLock::new(),
             attributes: OnceLock::new(),
+            checks: Default::default(),
             is_retired: AtomicBool::new(false),
             retired: Notify::new(),
         }
+    }
+
+    /// What the endpoint is told of a call that this connection's policies have allowed. `None` at an ingress gateway.
+    pub(crate) fn checks(&self, admission: Admission) -> Option<Arc<Checks>> {
+        if self.outside().is_some() {
+            return None;
+        }
+        let cached =
+            &self.checks[usize::from(admission.is_vouched)][usize::from(admission.is_by_waypoint)];
+        let checks = cached.get_or_init(|| {
+            let (local, attrs) = (&self.proxy.local, self.tracked.attrs());
+            Arc::new(endpoint::checks(
+                local,
+                attrs,
+                self.destination.detour(),
+                admission,
+            ))
+        });
+        Some(Arc::clone(checks))
+    }
+
+    /// The same for the connection, if it is relayed as TCP.
+    pub(crate) fn connection_checks(&self) -> Option<Arc<Checks>> {
+        let attrs = self.tracked.attrs();
+        let xds = self.proxy.state.read();
+        let policies = EffectivePolicies::of(&xds, attrs).ok();
+        let admission = policies.map(|it| Admission::of(&it, &it.tcp_context(attrs)));
+        self.checks(admission.unwrap_or_default())
+            .filter(|_| xds.listeners.is_none())
     }
 
     /// Set if the client is outside the mesh, and connected to an ingress gateway.
@@ -298,7 +342,7 @@ impl DownstreamConnection {
             source: &self.peer.source,
             service: self
                 .destination
-                .service()
+                .called_service()
                 .map(|service| service.as_ref().into()),
             port: self.destination.port_number(),
             protocol: self.tracked.attrs().protocol,

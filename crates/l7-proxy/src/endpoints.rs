@@ -128,8 +128,10 @@ impl Endpoints {
         input: PickInput<'_>,
         rng: &mut impl Rng,
     ) -> Result<PickedEndpoint, Failure> {
-        let picked = match input.destination {
-            Destination::Workload { workload, address } => {
+        match input.destination {
+            Destination::Workload {
+                workload, address, ..
+            } => {
                 if !input.tried.is_empty() {
                     return Err(Failure::NoEndpoint {
                         name: format!("workload {}", workload.uid).into(),
@@ -138,20 +140,15 @@ impl Endpoints {
                 }
                 // Use the latest version, because the workload may have joined the mesh since.
                 let workload = state.mesh.workload(&workload.uid).unwrap_or(workload);
-                transport::workload_endpoint(local, workload, *address)?
+                transport::workload_endpoint(local, workload, *address)
             }
             Destination::Service { service, port, .. }
             | Destination::Routed { service, port, .. } => {
                 let health = self.health.read();
-                Self::pick_for_service((state, &health), local, (service, *port), input, rng)?
+                Self::pick_for_service((state, &health), local, (service, *port), input, rng)
             }
-            Destination::Listener(_) => return Err(Failure::no_route(RouteError::NoRoute)),
-        };
-
-        Ok(match input.caller {
-            Some(client) => picked.with_caller(client, state, local),
-            None => picked,
-        })
+            Destination::Listener(_) => Err(Failure::no_route(RouteError::NoRoute)),
+        }
     }
 
     /// Picks an endpoint in an ejected cluster or behind an ejected gateway whose probe is due.
@@ -477,9 +474,9 @@ impl DestinationKey {
             | Destination::Routed { service, port, .. } => {
                 (service.namespace.clone(), service.hostname.clone(), *port)
             }
-            Destination::Workload { workload, address } => {
-                ("".into(), workload.uid.clone(), address.port())
-            }
+            Destination::Workload {
+                workload, address, ..
+            } => ("".into(), workload.uid.clone(), address.port()),
             Destination::Listener(client) => (
                 "".into(),
                 client.listener.name.clone(),

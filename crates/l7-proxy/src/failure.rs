@@ -500,6 +500,7 @@ impl Failure {
                 UnservedError::OwnPodMissing(_)
                 | UnservedError::SettingsMissing
                 | UnservedError::ServiceConfigMissing(_)
+                | UnservedError::GuardMissing(_)
                 | UnservedError::Rejected(_),
             )
             | Self::ClientHandshake(_)

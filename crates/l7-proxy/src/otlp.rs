@@ -117,6 +117,7 @@ async fn connect(
     let connection = connect::connect_for(
         proxy,
         &downstream,
+        None,
         &destination,
         ClientTarget::default(),
         version,

@@ -4,9 +4,11 @@
 //! A waypoint enforces two kinds of policy. L4 policies that select the waypoint's own pod are checked when a
 //! connection is accepted, regardless of its destination. Policies that target its Gateway, its GatewayClass or the
 //! requested service are checked for each request and each opaque TCP connection. Policies that select the endpoints
-//! are enforced by their ztunnels, apart from [`inbound`] and [`request_rules`].
+//! are enforced by their ztunnels, apart from [`inbound`] and [`request_rules`]. A detour from an endpoint's ztunnel is checked
+//! by each guard that it names, as if the caller had addressed that Service.
 
 pub(crate) mod cross_namespace;
+pub(crate) mod endpoint;
 pub mod inbound;
 pub(crate) mod network;
 pub(crate) mod request_rules;
@@ -28,6 +30,7 @@ use l7_rules::plugin::{PluginKind, PluginList};
 use l7_rules::route;
 use l7_rules::settings::{Settings, TrafficKind};
 use l7_rules::telemetry::Telemetry;
+use mesh::policy::WaypointRules;
 use mesh::{Connection, Decision as L4Decision, DenyReason, NamespacedHostname, PolicySet};
 use spiffe::SpiffeId;
 
@@ -42,6 +45,8 @@ pub struct ConnectionAttrs {
     pub source_ip: IpAddr,
     /// The client's mTLS identity.
     pub identity: Option<SpiffeId>,
+    /// For a client without an identity: that of the workload which has its address.
+    pub address_owner: Option<SpiffeId>,
     /// The original destination.
     pub destination: SocketAddr,
     /// The destination IP, or all VIPs of a service that was requested by hostname.
@@ -60,6 +65,17 @@ pub struct ConnectionAttrs {
     pub opaque: OnceLock<OpaqueChecks>,
     /// UDP only at a gateway's listener, where a flow is authorized like a connection.
     pub protocol: network_policy::Protocol,
+    /// Set for a detour.
+    pub detour: Option<Box<DetourAttrs>>,
+}
+
+/// What else judges a detour.
+#[derive(Debug, Clone, Default)]
+pub struct DetourAttrs {
+    /// If not empty, the keys of the guards that select the endpoint. Only their policies then apply.
+    pub(crate) selecting: Vec<Arc<str>>,
+    /// The same connection, as each further guard sees it.
+    pub(crate) further: Vec<ConnectionAttrs>,
 }
 
 /// What is checked at the start of a connection that is relayed as TCP. A later policy that needs more closes it.
@@ -71,6 +87,16 @@ pub struct OpaqueChecks {
 }
 
 impl ConnectionAttrs {
+    /// The views of the connection whose policies must allow it too.
+    pub(crate) fn further(&self) -> &[Self] {
+        self.detour.as_ref().map_or(&[], |detour| &detour.further)
+    }
+
+    /// This view and the [further](Self::further) ones.
+    pub(crate) fn views(&self) -> impl Iterator<Item = &Self> {
+        std::iter::once(self).chain(self.further())
+    }
+
     pub(crate) fn payload(&self) -> Option<Payload> {
         self.opaque.get().map(|opaque| opaque.payload)
     }
@@ -152,6 +178,11 @@ pub(crate) fn rule_object(rule: rbac::RuleRef<'_>) -> Option<ObjectRef> {
     mesh::rule_object(rule.policy, rule.rule as usize)
 }
 
+/// `None` if the policy is malformed.
+pub(crate) fn compiled(whole: &WaypointRules) -> Option<&Policy> {
+    whole.compiled(Policy::from_encoded)?.as_ref()
+}
+
 /// A snapshot of the policies and JWT rules that apply to one destination.
 #[derive(Debug, Clone)]
 pub struct EffectivePolicies {
@@ -160,6 +191,8 @@ pub struct EffectivePolicies {
     /// False for a cross-namespace route's backend that this waypoint does not serve: waypoint-wide policies do not apply to
     /// it.
     is_served: bool,
+    /// The policies of the guards that select the endpoint of a detour.
+    selecting: Option<Arc<[Arc<WaypointRules>]>>,
 }
 
 impl EffectivePolicies {
@@ -176,6 +209,36 @@ impl EffectivePolicies {
             settings: settings.ok_or(UnservedError::SettingsMissing)?,
             service: service.map(|key| snapshot.service(key)).transpose()?,
             is_served: true,
+            selecting: None,
+        })
+    }
+
+    /// The policies for one view of a connection.
+    ///
+    /// # Errors
+    /// As for [`Self::lookup`].
+    pub(crate) fn of(xds: &XdsState, conn: &ConnectionAttrs) -> Result<Self, UnservedError> {
+        let policies = Self::lookup(xds, conn.service.as_ref())?;
+        let Some(detour) = conn.detour.as_ref().filter(|it| !it.selecting.is_empty()) else {
+            return Ok(policies);
+        };
+
+        let mut selecting = Vec::new();
+        for key in &detour.selecting {
+            let missing = || UnservedError::GuardMissing(Arc::clone(key));
+            let guard = xds.mesh.policy(key).and_then(|it| it.guard.as_ref());
+            for key in &guard.ok_or_else(missing)?.policies {
+                let whole = xds.mesh.policy(key).and_then(|it| it.whole.clone());
+                selecting.push(
+                    whole
+                        .filter(|it| compiled(it).is_some())
+                        .ok_or_else(missing)?,
+                );
+            }
+        }
+        Ok(Self {
+            selecting: Some(selecting.into()),
+            ..policies.without_policies()
         })
     }
 
@@ -218,9 +281,15 @@ impl EffectivePolicies {
         conn: &ConnectionAttrs,
         kind: TrafficKind,
     ) -> Option<&str> {
-        match conn.service {
-            Some(_) => None,
-            None => self.settings.deny_all_reason(conn.destination.port(), kind),
+        let port = conn.destination.port();
+        match (&conn.service, &self.service) {
+            // A detour passes no route.
+            (Some(_), Some(config)) if conn.detour.is_some() => {
+                let is_closed = config.port(port).is_none_or(route::Port::rejects_all);
+                is_closed.then_some("a Service that guards the port is closed to all clients")
+            }
+            (None, _) if self.selecting.is_none() => self.settings.deny_all_reason(port, kind),
+            _ => None,
         }
     }
 
@@ -230,9 +299,22 @@ impl EffectivePolicies {
 
     pub(crate) fn policies(&self) -> impl Iterator<Item = &Policy> + Clone {
         let per_service = self.service.iter().flat_map(|service| service.policies());
+        let selecting = self.selecting.as_deref().unwrap_or_default();
         self.waypoint_wide(&self.settings.policies)
             .iter()
             .chain(per_service)
+            .chain(selecting.iter().filter_map(|whole| compiled(whole)))
+    }
+
+    /// Whether the service has an ALLOW policy, which may admit more than those of the waypoint.
+    pub(crate) fn has_own_allow(&self) -> bool {
+        let mut own = self.service.iter().flat_map(|service| service.policies());
+        own.any(|policy| policy.action() == rbac::Action::Allow && !policy.is_dry_run())
+    }
+
+    /// Whether any policy matches on a header.
+    pub(crate) fn reads_headers(&self) -> bool {
+        self.policies().any(Policy::reads_headers)
     }
 
     pub(crate) fn names(&self) -> impl Iterator<Item = String> {
@@ -382,6 +464,7 @@ impl EffectivePolicies {
     pub(crate) fn tcp_context<'r>(&'r self, conn: &'r ConnectionAttrs) -> AccessContext<'r> {
         AccessContext {
             identity: conn.identity.as_ref(),
+            address_owner: conn.address_owner.as_ref(),
             source_ip: conn.source_ip,
             remote_ip: Some(conn.source_ip),
             destination_ips: &conn.destination_ips,

@@ -196,27 +196,33 @@ impl Proxy {
             if !matches(attrs) {
                 return ConnectionVerdict::Allowed;
             }
+            // A detour is no call to this waypoint.
             let verdict = policies
                 .as_ref()
+                .filter(|_| attrs.detour.is_none())
                 .map_or(ConnectionVerdict::Allowed, |policies| {
                     policy::decide(policies, attrs)
                 });
             if verdict != ConnectionVerdict::Allowed || kind == TrafficKind::Http {
                 return verdict;
             }
-            let effective = match EffectivePolicies::lookup(&xds, attrs.service.as_ref()) {
-                Ok(effective) => effective,
-                Err(error) => {
-                    return ConnectionVerdict::Missing(Denial::new(Code::NotServed, error));
+            let mut denial = policy::listener_denial(&xds, attrs);
+            for view in attrs.views() {
+                match EffectivePolicies::of(&xds, view) {
+                    Ok(effective) => {
+                        denial = denial.or_else(|| effective.authorize_tcp(view).err())
+                    }
+                    Err(error) => {
+                        return ConnectionVerdict::Missing(Denial::new(Code::NotServed, error));
+                    }
                 }
-            };
-            let denial = policy::listener_denial(&xds, attrs);
-            let denial = denial.or_else(|| effective.authorize_tcp(attrs).err());
+            }
             let denial =
                 denial.or_else(|| policy::network::recheck(&xds, &self.local, attrs.flow.get()?));
             let denial = denial.or_else(|| attrs.routed.get()?.check(&xds, attrs).err());
             let caller = InboundCaller::from(attrs);
-            let denial = denial.or_else(|| caller.connection_denial(&xds, attrs.endpoint.get()?));
+            let denial = denial
+                .or_else(|| caller.connection_denial(&xds, &self.local, attrs.endpoint.get()?));
             denial.map_or(ConnectionVerdict::Allowed, ConnectionVerdict::Denied)
         })
     }

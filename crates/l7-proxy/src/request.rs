@@ -8,7 +8,7 @@
 //!              plugins       ExternalAuth
 //! ```
 //!
-//! Each request is authorized with the policies that are current when it arrives. Bodies are streamed in both
+//! Each request is authorized with the policies that are current when it arrives, and again when they change. Bodies are streamed in both
 //! directions. A local reply is short and names its reason.
 
 mod admission;
@@ -54,6 +54,7 @@ use l7_rules::traffic::retry::RetryPolicy;
 use l7_rules::traffic::timeouts::Timeouts;
 use l7_rules::validate;
 use l7_rules::validate::framing::FramingResult;
+use mesh::guard::Checks;
 
 use self::admission::ExtraHeaders;
 use self::attempt::{Forwarder, Origin, UpstreamRequest, UpstreamState};
@@ -62,6 +63,7 @@ use self::filter::{FILTERS, FILTERS_WITH_PLUGINS, Filter as _, FilterRequest, Fi
 use self::gateway_policy::RequestPolicies;
 use self::outgoing::REQUEST_ID;
 use self::reauthorize::RewrittenRequest;
+use self::recheck::{AdmittedRequest, Revocation, Running, SentRequest, View};
 pub(crate) use self::reply::LocalReply;
 pub(crate) use self::simulate::simulate;
 use self::target::{CurrentPort, UpstreamTarget};
@@ -69,6 +71,8 @@ use self::upgrade::{OnUpgrade, UpgradeRequest};
 use self::uri::{NormalizedUri, normalize_uri};
 use crate::body::{AnyBody, Incoming, RequestBody, Source};
 use crate::downstream::{DownstreamConnection, DownstreamPeer};
+use crate::failure::Failure;
+use crate::policy::endpoint::Admission;
 use crate::policy::request_rules::Credentials;
 use crate::policy::{ConnectionAttrs, EffectivePolicies};
 use crate::request::response_body::ResponseBody;
@@ -125,8 +129,15 @@ struct RequestContext<'c> {
     route_namespace: Option<Box<str>>,
     /// Set once the request is routed, until it is forwarded.
     credentials: Credentials,
-    /// For an upgrade request: the authorized handshakes, which are rechecked after policy changes.
-    handshakes: Option<Vec<recheck::UpgradeHandshake>>,
+    /// Whose policies judge it at the moment.
+    view: View,
+    /// How the last of them have allowed it.
+    admission: Admission,
+    /// Set if later checks need copies of the request as each view has judged it.
+    admitted: Option<Vec<AdmittedRequest>>,
+    /// Set once the endpoint has responded.
+    revocation: Option<Revocation>,
+    is_upgrade: bool,
     /// How often a gateway has routed the request to its own pods.
     reentries: u8,
     /// Set if the request is translated from gRPC-Web.
@@ -152,6 +163,7 @@ impl ClientRequest {
         &mut self,
         policies: &EffectivePolicies,
         peer: &DownstreamPeer,
+        checks: Option<Arc<Checks>>,
     ) -> Credentials {
         Credentials {
             claims: self.jwt.take().map(|jwt| Arc::new(jwt.claims)),
@@ -160,6 +172,7 @@ impl ClientRequest {
                 peer.identity.as_ref(),
                 &self.head.headers,
             ),
+            checks,
         }
     }
 
@@ -178,7 +191,7 @@ impl ClientRequest {
 impl<'c> RequestContext<'c> {
     fn new(downstream: &'c Arc<DownstreamConnection>, head: &Parts) -> Self {
         let (recorder, peer) = (&downstream.proxy.recorder, &downstream.peer);
-        let service = downstream.destination.service();
+        let service = downstream.destination.called_service();
         let service = service.map(|service| service.as_ref().into());
         let (conn, labels) = (downstream.info.clone(), (peer.source.clone(), service));
         Self {
@@ -189,7 +202,11 @@ impl<'c> RequestContext<'c> {
             backend_attrs: None,
             route_namespace: None,
             credentials: Credentials::default(),
-            handshakes: None,
+            view: View::Connection,
+            admission: Admission::default(),
+            admitted: None,
+            revocation: None,
+            is_upgrade: false,
             reentries: 0,
             grpc_web: None,
             has_appended_peer: false,
@@ -213,11 +230,12 @@ impl<'c> RequestContext<'c> {
                 self.gateway_policies
                     .compress(self.downstream, &mut response);
                 let (lease, deadline) = (upstream.lease, upstream.deadline);
-                response.map(|body| ResponseBody::new(body, self.record, lease, deadline))
+                response.map(|body| {
+                    ResponseBody::new(body, self.record, lease, deadline).until(self.revocation)
+                })
             }
             Ok(Forwarded::Upgraded(response, upgraded)) => {
-                let handshakes = self.handshakes.unwrap_or_default();
-                upgraded.spawn_relay(self.record, Arc::clone(self.downstream), handshakes);
+                upgraded.spawn_relay(self.record, Arc::clone(self.downstream), self.revocation);
                 response.map(ResponseBody::detached)
             }
             #[cfg(feature = "wasm")]
@@ -254,6 +272,8 @@ impl<'c> RequestContext<'c> {
         framing: FramingResult,
     ) -> Result<Forwarded, LocalReply> {
         framing?;
+        // Before the lookup, so that no change is missed.
+        let changes = self.downstream.proxy.state.subscribe();
         let policies = self.policies()?;
         let mut request = self.validate(&policies, *{ request })?;
         let client_upgrade = OnUpgrade::take(&mut request.head.extensions);
@@ -322,7 +342,8 @@ impl<'c> RequestContext<'c> {
 
         let (hash_key, cookie) = self.affinity(&target, &request.head, &request.uri);
         let upgrade = request.upgrade.clone();
-        self.credentials = request.take_credentials(&policies, &self.downstream.peer);
+        self.credentials =
+            request.take_credentials(&policies, &self.downstream.peer, self.checks());
         let request = self.upstream_request(*{ request }, forward, rewritten.as_deref())?;
         let retry = port.map_or(&SAFE_RETRIES, |port| &port.retry);
         let timeouts = forward.map_or(Timeouts::default(), |forward| forward.timeouts);
@@ -345,16 +366,21 @@ impl<'c> RequestContext<'c> {
         let forwarding = forwarder.run(&mut request, record);
         #[cfg(feature = "wasm")]
         let forwarding = plugins::forward(&self.filters, &mut forwarder, &mut request, record);
-        let response = forwarding.await?;
-        if let Some([.., handshake]) = self.handshakes.as_deref_mut()
-            && let Origin::Client(credentials) = &forwarder.origin
-        {
-            handshake.sent = Some(recheck::SentRequest {
+        let mut running = Running::new(changes, self.admitted.take().unwrap_or_default());
+        let response = tokio::select! {
+            biased;
+            response = forwarding => response?,
+            reason = running.denied(self.downstream) => return Err(Failure::PolicyChanged(reason).into()),
+        };
+        if let Origin::Client(credentials) = forwarder.origin {
+            running.sent = Some(SentRequest {
                 endpoint: response.1.endpoint.clone(),
-                head: request.head.clone(),
-                credentials: credentials.clone(),
+                head: std::mem::take(&mut request.head),
+                credentials,
             });
         }
+        self.revocation = Some(running.into_revocation(Arc::clone(self.downstream)));
+
         self.client_response(response, forward, cookie, (upgrade, client_upgrade))
     }
 
@@ -392,7 +418,9 @@ impl<'c> RequestContext<'c> {
             None if policies.allows_any_upgrade() => UpgradeRequest::unlisted(&head),
             listed => listed,
         };
-        self.handshakes = upgrade.as_ref().map(|_| Vec::new());
+        self.is_upgrade = upgrade.is_some();
+        let has_further = !self.downstream.tracked.attrs().further().is_empty();
+        self.admitted = (self.is_upgrade || has_further || policies.reads_headers()).then(Vec::new);
         if head.version == http::Version::HTTP_2 {
             validate::join_cookies(&mut head.headers);
         }
@@ -455,6 +483,9 @@ impl<'c> RequestContext<'c> {
             Box::pin(self.admit_with_plugins(&mut filtered)).await?;
         }
         request.jwt = filtered.jwt;
+        if !self.downstream.tracked.attrs().further().is_empty() {
+            Box::pin(self.admit_further(request)).await?;
+        }
         if !policies.plugins().is_empty() {
             self.gateway_policies
                 .admit_at_listener(self.downstream, request)?;
@@ -555,10 +586,19 @@ impl<'c> RequestContext<'c> {
         let original = (&request.head, &request.uri);
         let rewritten =
             Box::new(self.rewrite(policies, original, request.jwt.as_ref(), forward)?);
+        self.admitted.get_or_insert_with(|| {
+            let ClientRequest { head, uri, jwt, .. } = &*request;
+            let peer = &self.downstream.peer;
+            vec![AdmittedRequest::copy(
+                View::Connection,
+                policies,
+                peer,
+                head,
+                uri,
+                jwt.as_ref(),
+            )]
+        });
         let target = Box::pin(self.reauthorize(&rewritten, to, request)).await?;
-        if let Some([_, backend_handshake]) = self.handshakes.as_deref_mut() {
-            backend_handshake.backend = Some(to.clone());
-        }
         Ok((target, Some(rewritten)))
     }
 
@@ -578,6 +618,13 @@ impl<'c> RequestContext<'c> {
         } = request;
         let client_version = head.version;
         let head = self.outgoing_head(head, &uri, forward.filter(|_| rewritten.is_none()))?;
+        self.admitted.get_or_insert_with(|| {
+            vec![AdmittedRequest::without_headers(
+                head.method.clone(),
+                uri,
+                &self.credentials,
+            )]
+        });
         let is_empty = body.is_end_stream();
         if let Some(forward) = forward
             && self.downstream.proxy.simulation.is_none()

@@ -183,7 +183,9 @@ pub(crate) fn call_to(
             caller,
             caller_address,
             enforced,
+            checks,
         } => {
+            claims.checks = checks.as_ref().map(|checks| checks.encode().into());
             claims.caller_address = *caller_address;
             claims.enforced_rules = enforced.map(|digest| digest.0);
             Hop {

@@ -303,6 +303,8 @@ pub enum UnservedError {
     SettingsMissing,
     #[error("configuration of service {0} has not been received from the control plane")]
     ServiceConfigMissing(NamespacedHostname),
+    #[error("policy {0} has not been received from the control plane")]
+    GuardMissing(Arc<str>),
     #[error("service configuration was rejected: {0}")]
     Rejected(String),
     #[error("service {service} has no port {port}")]

@@ -99,7 +99,7 @@ enum SniUse {
 fn sni_use(downstream: &DownstreamConnection) -> Result<SniUse, Failure> {
     let client_namespace = downstream.peer.namespace();
     let Some(port) = downstream.destination.port() else {
-        return Ok(SniUse::Unused);
+        return sni_use_of_detour(downstream);
     };
     let is_routed = matches!(port.table(client_namespace), Some(Table::Tls(_)));
     if !is_routed && port.protocol != Protocol::Tls {
@@ -115,6 +115,19 @@ fn sni_use(downstream: &DownstreamConnection) -> Result<SniUse, Failure> {
         (false, true) => SniUse::Routing,
         (false, false) => SniUse::Unused,
     })
+}
+
+fn sni_use_of_detour(downstream: &DownstreamConnection) -> Result<SniUse, Failure> {
+    let detour = downstream.destination.detour();
+    if detour.is_some_and(|detour| detour.protocol == Protocol::Tls) {
+        let xds = downstream.proxy.state.read();
+        for attrs in downstream.tracked.attrs().views() {
+            if EffectivePolicies::of(&xds, attrs)?.uses_sni() {
+                return Ok(SniUse::Authorization);
+            }
+        }
+    }
+    Ok(SniUse::Unused)
 }
 
 /// What is known of a connection to a port that declares TCP or TLS, before any byte is relayed.
@@ -165,7 +178,9 @@ async fn serve_with_sni<T: Transport>(
         })?;
         let server_name = &downstream.tracked.attrs().server_name;
         // If the listener terminated TLS, its SNI stays.
-        let _ok = server_name.set(hello.server_name);
+        for attrs in downstream.tracked.attrs().views() {
+            let _ok = attrs.server_name.set(hello.server_name.clone());
+        }
         let decision = match decision {
             Some(decision) => decision,
             None => authorize(downstream, Payload::NotHttp)?,
@@ -191,13 +206,12 @@ async fn serve_with_sni<T: Transport>(
 
 /// Checks whether opaque TCP would be denied, without recording a decision.
 pub(crate) fn denial(downstream: &DownstreamConnection) -> Option<Failure> {
-    let attrs = downstream.tracked.attrs();
-    let state = &downstream.proxy.state;
-    let policies = match EffectivePolicies::lookup(&state.read(), attrs.service.as_ref()) {
-        Ok(policies) => policies,
-        Err(error) => return Some(error.into()),
-    };
-    policies.authorize_tcp(attrs).err().map(Failure::Denied)
+    let xds = downstream.proxy.state.read();
+    let mut views = downstream.tracked.attrs().views();
+    views.find_map(|attrs| match EffectivePolicies::of(&xds, attrs) {
+        Ok(policies) => policies.authorize_tcp(attrs).err().map(Failure::Denied),
+        Err(error) => Some(error.into()),
+    })
 }
 
 /// Marks the connection as opaque TCP and authorizes it. Returns the decision's access log fields.
@@ -215,6 +229,13 @@ pub(crate) fn authorize(
             return Err(Failure::Denied(reason));
         }
         // Under the lock, so that the check after a later change sees it.
+        for attrs in attrs.further() {
+            let policies = EffectivePolicies::of(&xds, attrs)?;
+            attrs
+                .opaque
+                .get_or_init(|| policies.opaque_checks(attrs, payload));
+            policies.authorize_tcp(attrs).map_err(Failure::Denied)?;
+        }
         let policies = EffectivePolicies::lookup(&xds, attrs.service.as_ref())?;
         attrs
             .opaque
@@ -318,12 +339,11 @@ async fn connect_by_route(
     downstream: &DownstreamConnection,
     server_name: Option<&str>,
 ) -> Result<UpstreamConnection, Failure> {
-    let DownstreamConnection { proxy, peer, .. } = downstream;
+    let proxy = &downstream.proxy;
     let routed = routing::route(downstream, server_name, &mut rand::rng())?;
     let destination = &routed.destination;
     let upstream = connect::connect(
-        proxy,
-        peer,
+        downstream,
         destination,
         routing::requested(downstream, server_name),
     )
@@ -372,7 +392,8 @@ pub(crate) async fn relay<T: Transport>(
         let labels = MetricLabels {
             source: peer.source.clone(),
             destination: peer_labels,
-            service: service.as_deref().map(Into::into),
+            service: (service.as_ref().or(downstream.destination.called_service()))
+                .map(|it| it.as_ref().into()),
             security,
         };
         let attrs = tracked.attrs();
@@ -402,7 +423,10 @@ pub(crate) async fn relay<T: Transport>(
         record
     };
     let routed = tracked.attrs().routed.get();
-    let is_scanned = tracked.attrs().payload() == Some(Payload::Scanned)
+    let is_scanned = tracked
+        .attrs()
+        .views()
+        .any(|attrs| attrs.payload() == Some(Payload::Scanned))
         || routed.is_some_and(|routed| routed.may_be_http);
     match stream {
         stream if is_scanned => {

@@ -159,6 +159,7 @@ pub(crate) fn simulate(
                 caller: None,
                 caller_address: None,
                 enforced: None,
+                checks: None,
             };
         }
         let endpoint = ResolvedEndpoint {

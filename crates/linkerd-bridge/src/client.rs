@@ -26,8 +26,6 @@ pub enum Payload {
     Opaque,
     /// It is detected from the first data.
     Unknown,
-    /// For a waypoint: the connection of this caller outside the mesh to the client's own pod.
-    FromPlaintext(SocketAddr),
 }
 
 /// A connection that is about to be opened. It is prepared before the TCP connect, so that the sidecar does not wait for our
@@ -147,7 +145,6 @@ impl<'a> Client<'a> {
 
         let mut header = Header::for_port(port);
         match payload {
-            Payload::FromPlaintext(client) => header.plaintext_client = Some(client),
             _ if self.sidecar.is_opaque(port) => {}
             Payload::Opaque => {}
             Payload::Http(protocol) => header.protocol = Some(protocol),

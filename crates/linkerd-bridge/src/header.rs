@@ -23,7 +23,7 @@ pub struct Header {
     /// `None` for opaque data.
     pub protocol: Option<SessionProtocol>,
     /// Culvert's addition, from a ztunnel to its pod's waypoint: the data is from this caller outside the mesh, and for
-    /// that pod.
+    /// that pod. Only the last release's ztunnel writes it.
     pub plaintext_client: Option<SocketAddr>,
 }
 

@@ -16,6 +16,7 @@ use std::fmt;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
+use admin_api::cause::Cause;
 use spiffe::SpiffeId;
 
 pub use self::cause::{network_policy_cause, network_policy_object, policy_object, rule_object};
@@ -40,6 +41,9 @@ pub struct PolicySet {
 impl PolicySet {
     /// Adds a policy unless it is already in the set.
     pub fn add(&mut self, policy: &Arc<Policy>) {
+        if policy.guard.is_some() {
+            return;
+        }
         let list = match (policy.enforcement, policy.action) {
             (Enforcement::DryRun, _) => &mut self.dry_run,
             (Enforcement::Enforced, Action::Deny) => &mut self.deny,
@@ -67,16 +71,19 @@ impl PolicySet {
         set
     }
 
-    /// Removes the DENY policies that `is_delegated` selects. Returns whether there was one.
-    pub fn remove_denials(&mut self, is_delegated: impl Fn(&Policy) -> bool) -> bool {
-        let before = self.deny.len();
+    /// The enforced DENY policies.
+    pub fn denials(&self) -> impl Iterator<Item = &Policy> {
+        self.deny.iter().map(|policy| &**policy)
+    }
+
+    /// Removes the DENY policies that `is_delegated` selects.
+    pub fn remove_denials(&mut self, is_delegated: impl Fn(&Policy) -> bool) {
         self.deny.retain(|policy| !is_delegated(policy));
-        self.deny.len() < before
     }
 
     /// The rules that a waypoint enforces for each request, with their policies.
     pub fn request_rules(&self) -> impl Iterator<Item = (&Policy, &RequestRules)> {
-        let policies = self.deny.iter();
+        let policies = self.deny.iter().chain(&self.allow);
         policies.filter_map(|policy| Some((&**policy, policy.request_rules.as_deref()?)))
     }
 
@@ -92,6 +99,14 @@ impl PolicySet {
         Self {
             skips_request_rules: true,
             ..self
+        }
+    }
+
+    /// Why the ALLOW policies do not allow a connection, apart from their request rules. `None` if they do, or if there are none.
+    pub fn not_allowed(&self, connection: &Connection<'_>) -> Option<DenyReason> {
+        match allow_decision(self, &canonicalize(connection)) {
+            Decision::Allow { .. } => None,
+            Decision::Deny { reason } => Some(reason),
         }
     }
 
@@ -135,11 +150,27 @@ pub struct Connection<'a> {
     pub source_ip: IpAddr,
     /// The authenticated peer identity; `None` on a plaintext connection.
     pub identity: Option<&'a SpiffeId>,
-    /// The original client's identity, as reported by the destination's own waypoint. A positive source condition must
-    /// then match the peer or the caller; a negative condition must exclude neither.
-    pub caller: Option<&'a SpiffeId>,
+    /// Set if more is known of the client than the peer shows.
+    pub caller: Option<Caller<'a>>,
     /// The destination IP and application port.
     pub destination: SocketAddr,
+}
+
+/// The client behind the destination's own waypoint, or that of a plaintext connection.
+///
+/// Source conditions match it, and not the waypoint. The waypoint counts only in a condition that names its identity exactly,
+/// and in favour of a client that it has vouched for.
+#[derive(Debug, Clone, Copy, Default)]
+pub struct Caller<'a> {
+    /// `None` if it has connected in plaintext.
+    pub identity: Option<&'a SpiffeId>,
+    /// For a plaintext client: the identity of the workload that has its address. That proves nothing, so it counts only
+    /// against the client.
+    pub address_owner: Option<&'a SpiffeId>,
+    /// `None` for the peer's address.
+    pub ip: Option<IpAddr>,
+    /// Whether an ALLOW rule of the waypoint names its source.
+    pub is_vouched: bool,
 }
 
 /// The authorization decision for a connection.
@@ -179,13 +210,15 @@ pub enum DenyReason {
         /// The policy's key.
         policy: Arc<str>,
     },
+    /// A guard of the port denies it, or needs a waypoint that cannot check it.
+    Guard { text: Arc<str>, cause: Box<Cause> },
 }
 
 impl DenyReason {
     /// Formats the reason, adding a hint if the client has no identity and so can never match a principal or namespace.
     pub fn for_client(&self, identity: Option<&SpiffeId>) -> String {
         match (self, identity) {
-            (Self::Missing { .. }, _) | (_, Some(_)) => self.to_string(),
+            (Self::Missing { .. } | Self::Guard { .. }, _) | (_, Some(_)) => self.to_string(),
             (_, None) => format!("{self}; the client connected in plaintext and has no identity"),
         }
     }
@@ -208,6 +241,7 @@ impl fmt::Display for DenyReason {
                     "not matched by the ALLOW policy {policy} nor {others} others"
                 )
             }
+            Self::Guard { text, .. } => f.write_str(text),
             Self::Missing { policy } => write!(
                 f,
                 "policy {policy} selects the destination but has not arrived from the control plane"
@@ -272,6 +306,18 @@ pub fn authorize(policies: &PolicySet, connection: &Connection<'_>) -> Decision 
         let reason = DenyReason::Missing { policy };
         return Decision::Deny { reason };
     }
+    let decision = allow_decision(policies, connection);
+    let is_delegated = |policy: &Arc<Policy>| policy.request_rules.is_some();
+    if policies.skips_request_rules
+        && !decision.is_allowed()
+        && policies.allow.iter().any(is_delegated)
+    {
+        return Decision::Allow { rule: None };
+    }
+    decision
+}
+
+fn allow_decision(policies: &PolicySet, connection: &Connection<'_>) -> Decision {
     let Some(first) = policies.allow.first() else {
         return Decision::Allow { rule: None };
     };
@@ -339,6 +385,10 @@ impl PolicySet {
 fn canonicalize<'a>(connection: &Connection<'a>) -> Connection<'a> {
     Connection {
         source_ip: connection.source_ip.to_canonical(),
+        caller: connection.caller.map(|caller| Caller {
+            ip: caller.ip.map(|ip| ip.to_canonical()),
+            ..caller
+        }),
         destination: SocketAddr::new(
             connection.destination.ip().to_canonical(),
             connection.destination.port(),
@@ -365,15 +415,10 @@ fn first_matching_of<'p>(
     connection: &Connection<'_>,
     is_considered: impl Fn(usize) -> bool,
 ) -> Option<(&'p Rule, RuleName)> {
-    let connection = &Connection {
-        caller: connection
-            .caller
-            .filter(|_| policy.sources == Sources::PeerAndCaller),
-        ..*connection
-    };
+    let connection = &as_seen_by(policy, connection);
     let matches = |rule: &Rule| match policy.action {
         Action::Allow if rule.has_unparsable() => false,
-        Action::Allow | Action::Deny => rule_matches(rule, connection),
+        Action::Allow | Action::Deny => rule_matches(rule, policy.action, connection),
     };
     let mut rules = policy.rules.iter().enumerate();
     let (index, rule) = rules.find(|(index, rule)| matches(rule) && is_considered(*index))?;
@@ -384,66 +429,125 @@ fn first_matching_of<'p>(
     Some((rule, name))
 }
 
-fn rule_matches(rule: &Rule, connection: &Connection<'_>) -> bool {
-    rule.clauses
-        .iter()
-        .all(|clause| clause_matches(clause, connection))
+/// Hides the client behind a waypoint from a policy that matches only peers.
+fn as_seen_by<'c>(policy: &Policy, connection: &Connection<'c>) -> Connection<'c> {
+    let is_seen = policy.sources == Sources::PeerAndCaller || connection.identity.is_none();
+    Connection {
+        caller: connection.caller.filter(|_| is_seen),
+        ..*connection
+    }
 }
 
-fn clause_matches(clause: &Clause, connection: &Connection<'_>) -> bool {
-    clause.matches.is_empty() || clause.matches.iter().any(|m| match_matches(m, connection))
+fn rule_matches(rule: &Rule, action: Action, connection: &Connection<'_>) -> bool {
+    let mut clauses = rule.clauses.iter();
+    clauses.all(|clause| clause_matches(clause, action, connection))
+}
+
+fn clause_matches(clause: &Clause, action: Action, connection: &Connection<'_>) -> bool {
+    let mut matches = clause.matches.iter();
+    clause.matches.is_empty() || matches.any(|m| match_matches(m, action, connection))
 }
 
 /// Unparsable values count as matching here. ALLOW rules that have one were already skipped.
-fn match_matches(m: &Match, connection: &Connection<'_>) -> bool {
+fn match_matches(m: &Match, action: Action, connection: &Connection<'_>) -> bool {
     if m.is_empty() {
         return false;
     }
-    let source = connection.source_ip;
     let (destination, port) = (connection.destination.ip(), connection.destination.port());
-    let peer = SourceIdentity(connection.identity);
-    let caller = connection.caller.map(|caller| SourceIdentity(Some(caller)));
-    (peer.is_included(m) || caller.is_some_and(|caller| caller.is_included(m)))
-        && peer.is_not_excluded(m)
-        && caller.is_none_or(|caller| caller.is_not_excluded(m))
-        && passes_positive(&m.source_ips, |range| range.contains(&source))
-        && passes_negative(&m.not_source_ips, |range| range.contains(&source))
+    source_matches(m, action, connection)
         && passes_positive(&m.destination_ips, |range| range.contains(&destination))
         && passes_negative(&m.not_destination_ips, |range| range.contains(&destination))
         && passes_positive(&m.destination_ports, |value| *value == port)
         && passes_negative(&m.not_destination_ports, |value| *value == port)
 }
 
-/// The identity of the peer or the original client; `None` for plaintext.
-#[derive(Debug, Clone, Copy)]
-struct SourceIdentity<'a>(Option<&'a SpiffeId>);
+fn source_matches(m: &Match, action: Action, connection: &Connection<'_>) -> bool {
+    let peer = Source {
+        identity: connection.identity,
+        is_authenticated: true,
+        ip: connection.source_ip,
+    };
+    let Some(caller) = connection.caller else {
+        return peer.is_included(m) && !peer.is_excluded(m);
+    };
+    let client = Source {
+        identity: caller.identity,
+        is_authenticated: true,
+        ip: caller.ip.unwrap_or(peer.ip),
+    };
+    let owner = caller.address_owner.map(|owner| Source {
+        identity: Some(owner),
+        is_authenticated: false,
+        ip: client.ip,
+    });
+    let waypoint = caller.is_vouched.then_some(peer);
 
-impl SourceIdentity<'_> {
+    // To be included admits in an ALLOW rule, and to be excluded admits in a DENY rule.
+    let (also_included, also_excluded) = match action {
+        Action::Allow => (waypoint, owner),
+        Action::Deny => (owner, waypoint),
+    };
+    let is_included = client.is_included(m)
+        || also_included.is_some_and(|other| other.is_included(m))
+        || peer.is_named(&m.principals, &m.service_accounts) && peer.is_included(m);
+    let is_excluded = client.is_excluded(m)
+        || also_excluded.is_some_and(|other| other.is_excluded(m))
+        || peer.is_named(&m.not_principals, &m.not_service_accounts);
+    is_included && !is_excluded
+}
+
+/// A party that source conditions are compared with.
+#[derive(Debug, Clone, Copy)]
+struct Source<'a> {
+    identity: Option<&'a SpiffeId>,
+    /// `*` stands for any authenticated identity.
+    is_authenticated: bool,
+    ip: IpAddr,
+}
+
+impl Source<'_> {
     fn is_included(self, m: &Match) -> bool {
-        passes_positive(&m.namespaces, |value| value.matches(self.namespace()))
+        passes_positive(&m.namespaces, |value| self.is_namespace(value))
             && passes_positive(&m.principals, |value| self.is_principal(value))
             && passes_positive(&m.service_accounts, |value| self.is_account(value))
+            && passes_positive(&m.source_ips, |range| range.contains(&self.ip))
     }
 
-    fn is_not_excluded(self, m: &Match) -> bool {
-        passes_negative(&m.not_namespaces, |value| value.matches(self.namespace()))
+    fn is_excluded(self, m: &Match) -> bool {
+        !(passes_negative(&m.not_namespaces, |value| self.is_namespace(value))
             && passes_negative(&m.not_principals, |value| self.is_principal(value))
             && passes_negative(&m.not_service_accounts, |value| self.is_account(value))
+            && passes_negative(&m.not_source_ips, |range| range.contains(&self.ip)))
     }
 
-    fn namespace(&self) -> &str {
-        self.0.map_or("", SpiffeId::namespace)
+    /// Whether one of the values is exactly its identity.
+    fn is_named(
+        self,
+        principals: &Values<StringMatch>,
+        accounts: &Values<ServiceAccountMatch>,
+    ) -> bool {
+        self.identity.is_some_and(|id| {
+            let mut principals = principals.parsed.iter();
+            principals.any(|value| value.is_exactly(id.principal()))
+                || accounts.parsed.iter().any(|value| value.matches(id))
+        })
+    }
+
+    fn is_namespace(self, value: &StringMatch) -> bool {
+        self.has(value, SpiffeId::namespace)
     }
 
     fn is_principal(self, value: &StringMatch) -> bool {
-        self.0.is_some_and(|id| value.matches(id.principal()))
+        self.has(value, SpiffeId::principal)
+    }
+
+    fn has(self, value: &StringMatch, part: fn(&SpiffeId) -> &str) -> bool {
+        (self.is_authenticated || *value != StringMatch::Presence)
+            && self.identity.is_some_and(|id| value.matches(part(id)))
     }
 
     fn is_account(self, account: &ServiceAccountMatch) -> bool {
-        self.0.is_some_and(|id| {
-            id.namespace() == &*account.namespace
-                && id.service_account() == &*account.service_account
-        })
+        self.identity.is_some_and(|id| account.matches(id))
     }
 }
 

@@ -100,6 +100,7 @@ impl Interner {
             peer_authentication: _,
             udp_tunnel: _,
             draining: _,
+            proxy_role: _,
             udp_services: _,
         } = template;
         if let Some(pod) = network_policy {

@@ -8,6 +8,7 @@
 //!  wire bytes ──► batch ──► from_proto ─┐
 //!                                       ├─► workload, service, policy ──► store ──► balance    (uses endpoint_health, failover)
 //!  local file ──► local ────────────────┘                                   ├─────► authorize  (dry runs use access_history)
+//!                                                                           ├─────► guard
 //!                                                                           ├─────► egress
 //!                                                                           └─────► dump       (config dump)
 //! ```
@@ -27,6 +28,7 @@ pub mod egress;
 mod endpoint_health;
 pub mod failover;
 mod from_proto;
+pub mod guard;
 pub mod hash;
 mod intern;
 mod local;
@@ -48,8 +50,8 @@ pub use address::{
     NetworkCidr, Ports,
 };
 pub use authorize::{
-    Connection, Decision, DenyReason, DryRun, PolicyName, PolicySet, RuleName, authorize, explain,
-    network_policy_cause, network_policy_object, policy_object, rule_object,
+    Caller, Connection, Decision, DenyReason, DryRun, PolicyName, PolicySet, RuleName, authorize,
+    explain, network_policy_cause, network_policy_object, policy_object, rule_object,
 };
 pub use balance::{NoEndpoint, PortRule, Upstream};
 pub use batch::{AddressBatch, PolicyBatch, Rejection, Update};

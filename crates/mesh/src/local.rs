@@ -198,6 +198,7 @@ fn workload(entry: WorkloadEntry, location: &EntryLocation) -> Result<Workload, 
         peer_authentication: None,
         udp_tunnel: false,
         draining: false,
+        proxy_role: None,
         exclusions: None,
         egress: None,
         udp_services: Box::default(),
@@ -311,6 +312,8 @@ fn policy(entry: PolicyEntry) -> Policy {
         sources: Sources::default(),
         at_waypoints: None,
         request_rules: None,
+        guard: None,
+        whole: None,
         enforcement: if entry.dry_run {
             Enforcement::DryRun
         } else {

@@ -8,6 +8,7 @@
 //! An unparsable value (corrupt, or from a newer control plane) is kept and marked, because dropping it would widen an
 //! ALLOW or narrow a DENY. See [`crate::authorize`] for how it is evaluated.
 
+mod guard;
 mod waypoint_rules;
 
 use std::fmt;
@@ -17,6 +18,7 @@ use ipnet::IpNet;
 use serde::{Deserialize, Serialize};
 use spiffe::SpiffeId;
 
+pub use self::guard::Guard;
 pub use self::waypoint_rules::{RequestRules, RulesDigest, WaypointRules};
 
 /// An authorization policy.
@@ -34,8 +36,12 @@ pub struct Policy {
     pub sources: Sources,
     /// What a waypoint enforces before it sends traffic to a workload with this policy.
     pub at_waypoints: Option<Arc<WaypointRules>>,
-    /// Set if some of its DENY rules have conditions that only a waypoint can evaluate.
+    /// Set if some of its rules have conditions that only a waypoint can evaluate.
     pub request_rules: Option<Arc<RequestRules>>,
+    /// Set if it stands for the policies that guard some ports. It then has no rules.
+    pub guard: Option<Arc<Guard>>,
+    /// Set if it only carries a policy that guards name.
+    pub whole: Option<Arc<WaypointRules>>,
 }
 
 impl Policy {
@@ -44,35 +50,59 @@ impl Policy {
         format!("{}/{}", self.namespace, self.name).into()
     }
 
-    /// Whether any rule matches on the source identity.
-    pub(crate) fn has_identity_conditions(&self) -> bool {
-        self.matches().any(Match::has_identity_conditions)
+    /// Whether any rule matches on the caller behind a waypoint.
+    pub(crate) fn has_caller_conditions(&self) -> bool {
+        let has_any = |m: &Match| m.has_identity_conditions() || m.has_source_ips();
+        self.sources == Sources::PeerAndCaller && self.matches().any(has_any)
     }
 
-    /// Whether any source identity value does not match `peer`. If all of them match `peer`, the original client behind
-    /// it cannot affect the decision.
-    pub(crate) fn references_other_identity(&self, peer: &SpiffeId) -> bool {
-        let is_account = |value: &ServiceAccountMatch| {
-            *value.namespace == *peer.namespace()
-                && *value.service_account == *peer.service_account()
+    /// What it needs to know of the caller behind `waypoint`. Most policies that name only that waypoint, or accept any
+    /// identity, need nothing.
+    pub(crate) fn caller_need(&self, waypoint: &SpiffeId) -> CallerNeed {
+        let is_waypoint = |value: &ServiceAccountMatch| value.matches(waypoint);
+        let is_independent = |value: &StringMatch| {
+            *value == StringMatch::Presence || value.is_exactly(waypoint.principal())
         };
-        let all_match = |values: &Values<StringMatch>, text: &str| {
-            values.parsed.iter().all(|value| value.matches(text))
+        let tells_callers_apart = |m: &Match| {
+            let texts = [
+                &m.namespaces,
+                &m.not_namespaces,
+                &m.principals,
+                &m.not_principals,
+            ];
+            let accounts = [&m.service_accounts, &m.not_service_accounts];
+            !(texts
+                .iter()
+                .flat_map(|list| &list.parsed)
+                .all(is_independent)
+                && accounts
+                    .iter()
+                    .flat_map(|list| &list.parsed)
+                    .all(is_waypoint))
         };
-        self.matches().any(|m| {
-            !(all_match(&m.namespaces, peer.namespace())
-                && all_match(&m.not_namespaces, peer.namespace())
-                && all_match(&m.principals, peer.principal())
-                && all_match(&m.not_principals, peer.principal())
-                && m.service_accounts.parsed.iter().all(is_account)
-                && m.not_service_accounts.parsed.iter().all(is_account))
-        })
+
+        if self.matches().any(Match::has_source_ips) {
+            CallerNeed::Address
+        } else if self.matches().any(tells_callers_apart) {
+            CallerNeed::Identity
+        } else {
+            CallerNeed::Nothing
+        }
     }
 
     fn matches(&self) -> impl Iterator<Item = &Match> {
         let clauses = self.rules.iter().flat_map(|rule| &rule.clauses);
         clauses.flat_map(|clause| &clause.matches)
     }
+}
+
+/// What a waypoint must report of its caller. Clients that differ in it share no connection to the endpoint.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, PartialOrd, Ord)]
+pub enum CallerNeed {
+    Nothing,
+    Identity,
+    /// And the identity.
+    Address,
 }
 
 /// Which workloads a policy applies to.
@@ -96,7 +126,7 @@ pub enum Action {
 /// Which identities source conditions are matched against on a connection from the destination's waypoint.
 #[derive(Debug, Clone, Copy, PartialEq, Eq, Hash, Default)]
 pub enum Sources {
-    /// The waypoint's, and that of the client that it reports.
+    /// That of the client that the waypoint reports, and the waypoint's own where it [counts](crate::Caller).
     #[default]
     PeerAndCaller,
     /// Only the waypoint's, as in Istio's ztunnel.
@@ -170,6 +200,10 @@ impl Match {
             && self.destination_ports.is_empty()
             && self.not_destination_ports.is_empty()
             && self.unknown.is_empty()
+    }
+
+    fn has_source_ips(&self) -> bool {
+        !(self.source_ips.is_empty() && self.not_source_ips.is_empty())
     }
 
     fn has_identity_conditions(&self) -> bool {
@@ -265,6 +299,10 @@ pub enum StringMatch {
 }
 
 impl StringMatch {
+    pub(crate) fn is_exactly(&self, text: &str) -> bool {
+        matches!(self, Self::Exact(value) if **value == *text)
+    }
+
     pub fn matches(&self, text: &str) -> bool {
         match self {
             Self::Exact(value) => **value == *text,
@@ -281,4 +319,11 @@ impl StringMatch {
 pub struct ServiceAccountMatch {
     pub namespace: Arc<str>,
     pub service_account: Arc<str>,
+}
+
+impl ServiceAccountMatch {
+    pub(crate) fn matches(&self, identity: &SpiffeId) -> bool {
+        *self.namespace == *identity.namespace()
+            && *self.service_account == *identity.service_account()
+    }
 }

@@ -22,7 +22,7 @@ use crate::authorize::PolicySet;
 use crate::batch::{AddressBatch, PolicyBatch};
 use crate::intern::Interner;
 use crate::network_policies::NetworkPolicies;
-use crate::policy::Policy;
+use crate::policy::{CallerNeed, Guard, Policy};
 use crate::service::Service;
 use crate::workload::Workload;
 use policies::PolicyIndex;
@@ -440,10 +440,17 @@ impl Store {
         self.policies.has_request_rules()
     }
 
-    /// Whether the workload's policies reference an identity other than `peer`, so that they need the original client's
-    /// identity.
-    pub fn policies_need_caller(&self, workload: &Workload, peer: &SpiffeId) -> bool {
-        self.policies.need_caller(workload, peer)
+    /// What the policies that select a workload need to know of the callers behind `waypoint`.
+    pub fn caller_need(&self, workload: &Workload, waypoint: &SpiffeId) -> CallerNeed {
+        self.policies.caller_need(workload, waypoint)
+    }
+
+    /// The guards of a workload, with their keys.
+    pub fn guards<'s>(
+        &'s self,
+        workload: &'s Workload,
+    ) -> impl Iterator<Item = (&'s Arc<str>, &'s Guard)> {
+        self.policies.guards(workload)
     }
 
     /// All workloads, in no order.

@@ -108,6 +108,8 @@ pub struct WorkloadTemplate {
     pub udp_tunnel: bool,
     /// Whether it is being deleted but still serves. It keeps its UDP flows, and gets new traffic while no endpoint is ready.
     pub draining: bool,
+    /// Set if it is a waypoint or a gateway.
+    pub proxy_role: Option<ProxyRole>,
     /// The UDP ports whose target port is not the one in `services`.
     pub udp_services: Box<[Membership]>,
 }
@@ -175,6 +177,7 @@ impl Workload {
             peer_authentication: None,
             udp_tunnel: false,
             draining: false,
+            proxy_role: None,
             udp_services: Box::default(),
         };
         Self {
@@ -382,4 +385,11 @@ impl Locality {
     pub fn is_empty(&self) -> bool {
         self.region.is_empty() && self.zone.is_empty() && self.subzone.is_empty()
     }
+}
+
+/// The kind of L7 proxy that a workload runs. No policy guards its ports.
+#[derive(Debug, Clone, Copy, PartialEq, Eq, Hash)]
+pub enum ProxyRole {
+    Waypoint,
+    Gateway,
 }

@@ -124,10 +124,10 @@ codes! {
         "Write the value in the form that the message shows";
     MissingAuthentication: Error, "IST0149", "A rule reads a token that no RequestAuthentication verifies",
         "Add a RequestAuthentication for that issuer, with the same targetRefs";
-    WaypointSkipped: Error, "", "An ingress gateway skips the waypoint that enforces a policy",
-        "Label the Service istio.io/ingress-use-waypoint=true, or =false if that is intended";
-    GatewayRefused: Error, "", "The pods behind an ingress route refuse its gateway",
-        "Allow the gateway's identity, or label the Service istio.io/ingress-use-waypoint=true";
+    WaypointSkipped: Error, "", "An ingress gateway skips the waypoint that enforces a ServiceEntry's policy",
+        "Label the ServiceEntry istio.io/ingress-use-waypoint=true, or =false if that is intended";
+    GatewayRefused: Error, "", "The backend of an ingress route refuses its gateway, or needs a token that the gateway removes",
+        "Allow the gateway's identity, or set forwardOriginalToken. If pods require their waypoint, label the Service istio.io/ingress-use-waypoint=true";
     RuleTooBroad: Warning, "", "A rule denies more than it names",
         "Limit the rule as the message says";
     UnreachableRule: Warning, "IST0130 IST0131", "An earlier rule of a VirtualService takes all traffic of a later one",

@@ -17,7 +17,7 @@ use serde_json::Value;
 const ALLOWED_DEPENDENCIES: &[(&str, &str)] = &[
     (
         "ztunnel",
-        "spire linkerd-bridge proxy-core capture nftables hbone mesh xds http-client identity ops spiffe proto admin-api network-policy",
+        "spire linkerd-bridge proxy-core capture nftables hbone l7-rules mesh xds http-client identity ops spiffe proto admin-api network-policy",
     ),
     (
         "waypoint",

@@ -2,7 +2,7 @@
 # a metric that has none needs a note.
 
 # String literals that only look like metric names.
-not_metrics: [culvert_health, culvert_host, culvert_vxlan, culvert_net, culvert_require_waypoint, culvert_required_token_, istio_converted_static_strict, istio_version, istiod_lite]
+not_metrics: [culvert_health, culvert_host, culvert_vxlan, culvert_net, culvert_require_waypoint, culvert_required_token_, culvert_guard_, culvert_whole_, istio_converted_static_strict, istio_version, istiod_lite]
 
 sections:
 - title: All programs
@@ -195,7 +195,7 @@ sections:
     redirect_cni_repaired_total: [counter, "", ""]
     redirect_dns_unanswered_pods: [gauge, "", "Pods whose DNS is not captured, because ztunnel does not listen there."]
     redirect_drift_repaired_total: [counter, where, "`where` is `pod` or `node`."]
-    redirect_failures_total: [counter, step, "`capture`, `release`: a pod joins or leaves. `annotate`: its annotation. `remember`: its checkpoint. `token`: the renewal of the CNI plugin's token. `resolver`: the check for a DNS listener. `check`: the periodic rule check. `host`: the node's probe sets. `canary`: the capture self-test. `takeover`: deleting Istio's rules."]
+    redirect_failures_total: [counter, step, "`capture`, `release`: a pod joins or leaves. `annotate`: its annotation. `remember`: its checkpoint. `token`: the renewal of the CNI plugin's token. `resolver`: the check for a DNS listener. `check`: the periodic rule check. `host`: the node's rules for probes. `canary`: the capture self-test. `takeover`: deleting Istio's rules."]
     redirect_istio_rules_removed_total: [counter, where, ""]
     redirect_plugin_refused_total: [counter, reason, "Invalid requests of the CNI plugin. `body`, `timeout`: the body could not be read. `json`: it is invalid. `path`: an unknown route."]
     redirect_sandboxes_found_total: [counter, "", ""]

@@ -59,6 +59,7 @@ fn check_request(settings: &Settings, identity: &SpiffeId, text: &str) {
         destination_ips: &[peer],
         destination_port: 80,
         trust_domains: &settings.trust_domains,
+        address_owner: None,
         server_name: ServerName::Absent,
         request: Some(RequestAttrs {
             method,

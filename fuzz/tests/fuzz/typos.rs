@@ -138,7 +138,7 @@ fn at_ztunnel(resources: &[ResourceChange], callers: &[SpiffeId]) -> Vec<(String
                 let connection = mesh::Connection {
                     source_ip: [10, 1, 0, 7].into(),
                     identity,
-                    caller: identity,
+                    caller: None,
                     destination: (ip, port).into(),
                 };
                 let allowed = mesh::authorize(&policies, &connection).is_allowed();
@@ -171,6 +171,7 @@ fn at_waypoint(resources: &[ResourceChange], callers: &[SpiffeId]) -> Vec<(Strin
                 destination_ips: &[ip],
                 destination_port: 80,
                 trust_domains: &settings.trust_domains,
+                address_owner: None,
                 server_name: ServerName::Absent,
                 request: Some(RequestAttrs {
                     method,

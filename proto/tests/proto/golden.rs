@@ -103,6 +103,7 @@ fn workload_workload() {
             peer_authentication: String::new(),
             udp_services: Default::default(),
             udp_tunnel: false,
+            proxy_role: 0,
             draining: false,
             exclusions: None,
             egress: None,
@@ -312,6 +313,8 @@ fn security_authorization() {
             peer_only: true,
             at_waypoints: vec![1],
             request_rules: None,
+            guard: None,
+            whole_policy: Vec::new(),
         },
         "0a 01 6e | 12 01 73 | 18 02 | 20 01 | 2a 07 0a 05 12 03 4a 01 50 | 30 01 |
          3a 03 0a 01 65 | c8 3e 01 | d2 3e 01 01",

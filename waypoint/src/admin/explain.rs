@@ -17,7 +17,7 @@ use spiffe::SpiffeId;
 
 use crate::east_west::EastWestGateway;
 use crate::gateway::{self, Gateway};
-use crate::listener::hbone::{Clients, TunnelClient, admit};
+use crate::listener::hbone::{Clients, DetourRequest, TunnelClient, admit_stream};
 
 pub(super) struct Explainer {
     pub proxy: Arc<Proxy>,
@@ -108,12 +108,18 @@ impl Explainer {
             addr: parsed.call.client(),
             identity,
         };
-        let peer = client.identify(proxy, &ConnectRequest::new(parsed.authority.clone()));
+        let request = ConnectRequest {
+            caller: parsed.caller.clone(),
+            caller_address: parsed.call.claims.caller_address,
+            checks: parsed.call.claims.checks.as_deref().map(Into::into),
+            ..ConnectRequest::new(parsed.authority.clone())
+        };
+        let mut peer = client.identify(proxy, &request);
         if let Some(east_west) = &self.east_west {
             return east_west.explain(&peer, &parsed.call);
         }
 
-        let destination = admit(proxy, &peer).await?;
+        let destination = admit_stream(proxy, &mut peer, DetourRequest::of(&request)).await?;
         let downstream = Downstream {
             peer,
             server_name: None,

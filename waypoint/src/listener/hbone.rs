@@ -8,7 +8,7 @@
 //!
 //! An east-west gateway uses the same listener with another [`StreamService`].
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 use std::time::Duration;
 
@@ -28,6 +28,7 @@ use l7_proxy::proxy::Proxy;
 use l7_proxy::state::{XdsState, own_workload};
 use l7_proxy::telemetry::{ConnectionInfo, Rejected};
 use l7_proxy::{connection, policy};
+use mesh::guard::Checks;
 use ops::workers::WorkerId;
 use proxy_core::telemetry::{WorkloadLabels, baggage};
 use spiffe::SpiffeId;
@@ -186,14 +187,15 @@ impl StreamService for Waypoint {
     fn serve_stream(
         &self,
         proxy: &Arc<Proxy>,
-        peer: DownstreamPeer,
+        mut peer: DownstreamPeer,
         mut incoming: Box<Incoming>,
     ) -> impl Future<Output = ()> + Send {
         async move {
             // Boxed: this future is large and short-lived, while the connection may last for days.
             let admitted = Box::pin(async {
+                let detour = DetourRequest::of(&incoming.request);
                 tokio::select! {
-                    admitted = admit(proxy, &peer) => admitted,
+                    admitted = admit_stream(proxy, &mut peer, detour) => admitted,
                     error = incoming.cancelled() => Err(Failure::client_gone(error)),
                 }
             });
@@ -293,9 +295,84 @@ impl TunnelClient<'_> {
     }
 }
 
+/// What a ztunnel says in the stream of a detour.
+pub(crate) struct DetourRequest {
+    checks: Checks,
+    caller: Option<SpiffeId>,
+    caller_address: Option<IpAddr>,
+}
+
+impl DetourRequest {
+    pub(crate) fn of(request: &ConnectRequest) -> Option<Self> {
+        Some(Self {
+            checks: Checks::decode(request.checks.as_ref()?),
+            caller: request.caller.clone(),
+            caller_address: request.caller_address,
+        })
+    }
+}
+
+/// As [`admit`]. For a detour, `peer` becomes the real caller.
+pub(crate) async fn admit_stream(
+    proxy: &Proxy,
+    peer: &mut DownstreamPeer,
+    detour: Option<DetourRequest>,
+) -> Result<Destination, Failure> {
+    let (Some(detour), Some(identity)) = (detour, &peer.identity) else {
+        return admit(proxy, peer).await;
+    };
+    let sender = (identity, peer.addr.ip());
+    let resolve = |xds: &XdsState| {
+        Destination::of_detour(xds, &proxy.local, sender, &peer.authority, &detour.checks)
+    };
+    let destination = proxy.state.wait_for(CONFIG_WAIT_TIMEOUT, resolve).await?;
+
+    let address = SocketAddr::new(detour.caller_address.unwrap_or(peer.addr.ip()), 0);
+    *peer = reported_caller(
+        proxy,
+        peer.worker,
+        address,
+        detour.caller,
+        peer.authority.clone(),
+    );
+    Ok(destination)
+}
+
+/// The caller of a pod, as that pod's ztunnel reports it.
+pub(super) fn reported_caller(
+    proxy: &Proxy,
+    worker: WorkerId,
+    addr: SocketAddr,
+    identity: Option<SpiffeId>,
+    authority: Authority,
+) -> DownstreamPeer {
+    let xds = proxy.state.read();
+    let workload = xds.mesh.workload_by_ip(&proxy.local.network, addr.ip());
+    let source = match (workload, &identity) {
+        (Some(workload), None) => WorkloadLabels::from_workload(workload),
+        (None, None) => WorkloadLabels::default(),
+        (Some(workload), Some(identity)) if workload.identity == *identity => {
+            WorkloadLabels::from_workload(workload).with_principal(identity.clone())
+        }
+        (_, Some(identity)) => {
+            WorkloadLabels::from_peer(None, identity).with_principal(identity.clone())
+        }
+    };
+    DownstreamPeer {
+        scheme: "http",
+        worker,
+        addr,
+        source,
+        identity,
+        authority,
+        propagated: PropagatedMetadata::default(),
+        reach: Reach::AnyCluster,
+    }
+}
+
 /// Resolves the destination and authorizes the connection at L4. Waits up to [`CONFIG_WAIT_TIMEOUT`] for missing
 /// config.
-pub(crate) async fn admit(proxy: &Proxy, peer: &DownstreamPeer) -> Result<Destination, Failure> {
+pub(super) async fn admit(proxy: &Proxy, peer: &DownstreamPeer) -> Result<Destination, Failure> {
     admit_to(proxy, peer, |xds| {
         Destination::resolve(xds, &proxy.local, &peer.authority, peer.namespace())
     })

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The listener for Linkerd's mutual TLS (port 4143). A sidecar names the service in its transport header or as the TLS
-//! server name, and the connection is then served like an HBONE stream to that authority. A ztunnel uses this listener
+//! server name, and the connection is then served like an HBONE stream to that authority. The last release's ztunnel uses this listener
 //! for callers outside the mesh, whose requests go only to its own pod.
 //!
 //! It listens only once the control plane says that this pod accepts Linkerd's TLS.
@@ -122,7 +122,9 @@ async fn serve_connection(
     let is_named = service.is_some();
     let own_port = SocketAddr::new(addr.ip(), header.port);
     let peer = match (header.plaintext_client, service) {
-        (Some(client), _) => plaintext_peer(&proxy, worker, client, own_port),
+        (Some(client), _) => {
+            super::hbone::reported_caller(&proxy, worker, client, None, own_port.into())
+        }
         (None, Some(name)) => identify_peer(
             &proxy,
             worker,
@@ -222,29 +224,6 @@ fn identify_peer(
         identity: Some(identity),
         authority,
         propagated,
-        reach: Reach::AnyCluster,
-    }
-}
-
-/// A caller outside the mesh, as the ztunnel of the pod at `destination` reports it.
-fn plaintext_peer(
-    proxy: &Proxy,
-    worker: WorkerId,
-    addr: SocketAddr,
-    destination: SocketAddr,
-) -> DownstreamPeer {
-    let xds = proxy.state.read();
-    let workload = xds.mesh.workload_by_ip(&proxy.local.network, addr.ip());
-    DownstreamPeer {
-        scheme: "http",
-        worker,
-        addr,
-        source: workload
-            .map(|workload| WorkloadLabels::from_workload(workload))
-            .unwrap_or_default(),
-        identity: None,
-        authority: destination.into(),
-        propagated: PropagatedMetadata::default(),
         reach: Reach::AnyCluster,
     }
 }

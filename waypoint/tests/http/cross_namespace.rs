@@ -230,6 +230,8 @@ async fn a_cross_namespace_route_cannot_bypass_the_l4_policies_of_an_endpoint() 
         sources: mesh::policy::Sources::default(),
         at_waypoints: None,
         request_rules: None,
+        guard: None,
+        whole: None,
     };
     env.state
         .update_mesh(|mesh| mesh.upsert_policy("shop/only-the-waypoint", allow));

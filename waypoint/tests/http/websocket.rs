@@ -275,6 +275,27 @@ async fn plain_connect_and_connect_udp_are_rejected() {
 }
 
 #[tokio::test]
+async fn a_running_response_ends_when_a_policy_denies_its_request() {
+    use crate::policies::{path_prefix, policy};
+
+    const EVENTS: &str = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n5\r\nhello\r\n";
+    let mut env = TestEnv::new().await;
+    let vip = env.add_service("app", &[application(EVENTS).await]);
+    env.serve("app", Protocol::Http1, vec![]);
+    let mut stream = env.connect(vip).await;
+    let request = b"GET /events HTTP/1.1\r\nhost: app.shop\r\n\r\n";
+    stream.write_all(request).await.unwrap();
+    read_until("hello\r\n", &mut stream).await;
+
+    let deny = proto::waypoint::PolicyAction::Deny;
+    let policy = policy("deny", deny, &[&[path_prefix("/events")]]);
+    env.serve_with_authz("app", Protocol::Http1, vec![], vec![policy]);
+    // Without the last chunk, so that the client does not take it for a whole response.
+    let ended = with_timeout(stream.read(&mut [0])).await;
+    assert!(!matches!(ended, Ok(1..)), "{ended:?}");
+}
+
+#[tokio::test]
 async fn an_open_websocket_ends_when_a_policy_denies_its_request() {
     use crate::policies::{path_prefix, policy};
 

@@ -18,7 +18,11 @@ use network_policy::{Direction, Flow, Verdict};
 
 pub(crate) use self::arrival::{Application, arrive};
 pub(crate) use self::names::ExplainError;
+use crate::proxy::judge::{Arrival, Detour, InboundAttributes, Judgement};
 use crate::route::ProxyPorts;
+
+const DETOUR: &str =
+    "the port's policies depend on requests, so ztunnel sends the connection through the waypoint";
 
 /// The node state that an explanation is based on.
 #[derive(Clone, Copy)]
@@ -82,14 +86,69 @@ fn summarize(ctx: ExplainContext<'_>, workload: &Workload) -> WorkloadSummary {
     }
 }
 
-/// `policies` are those of `server`.
+/// What the ztunnel of `server` decides.
+struct Inbound {
+    verdict: PolicyVerdict,
+    /// Why other rules do not match.
+    rules: Vec<String>,
+    detour: Option<Box<Detour>>,
+    /// The caller behind a waypoint, if that counts.
+    caller: Option<String>,
+}
+
+fn judge(ctx: ExplainContext<'_>, server: &Workload, attrs: &InboundAttributes) -> Inbound {
+    let policies = ctx.store.policies_for(server);
+    let arrival = Arrival::new(ctx.store, ctx.network, server, attrs);
+    let connection = &arrival.connection;
+    let Judgement { decision, detour } = arrival.judge(&policies);
+
+    let mut verdict = describe(server, &policies, connection, &decision);
+    for object in arrival.guard_objects() {
+        if !verdict.policy_objects.contains(&object) {
+            verdict.policies.push(object.policy_name());
+            verdict.policy_objects.push(object);
+        }
+    }
+    let is_by_waypoint = detour.is_some() || attrs.claims.rules.is_some() && verdict.allowed;
+    if detour.is_some() {
+        verdict.reason = DETOUR.to_owned();
+    }
+    Inbound {
+        verdict,
+        rules: match is_by_waypoint {
+            true => mesh::explain(&policies.clone().without_request_rules(), connection),
+            false => mesh::explain(&policies, connection),
+        },
+        detour,
+        caller: connection
+            .caller
+            .and_then(|it| it.identity)
+            .map(ToString::to_string),
+    }
+}
+
+/// What a waypoint decides by the policies that select its pod.
 fn evaluate(
     server: &Workload,
     policies: &PolicySet,
     connection: &mesh::Connection<'_>,
 ) -> PolicyVerdict {
-    let decision = mesh::authorize(policies, connection);
-    let reason = match &decision {
+    describe(
+        server,
+        policies,
+        connection,
+        &mesh::authorize(policies, connection),
+    )
+}
+
+/// `policies` are those of `server`.
+fn describe(
+    server: &Workload,
+    policies: &PolicySet,
+    connection: &mesh::Connection<'_>,
+    decision: &Decision,
+) -> PolicyVerdict {
+    let reason = match decision {
         Decision::Allow { rule: None } => "no ALLOW policy applies".to_owned(),
         Decision::Allow { rule: Some(rule) } => format!("allowed by policy {rule}"),
         Decision::Deny { reason } => reason.for_client(connection.identity),

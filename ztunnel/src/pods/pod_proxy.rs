@@ -19,6 +19,7 @@ use crate::dns::resolved;
 use crate::hot_restart::NamedSockets;
 use crate::proxy::context::{Capture, PodContext, SharedState, StartError};
 use crate::proxy::dns::{self, DnsProxy};
+use crate::proxy::older_connections;
 use crate::proxy::udp::UdpProxy;
 
 /// When this process accepts on listeners that it shares with another (hot restart).
@@ -123,6 +124,13 @@ impl PodProxy {
                 .instrument(info_span!("proxy", wl = %pod.info)),
         );
 
+        if capture == Capture::Redirected {
+            let judging = older_connections::run(Arc::clone(&context));
+            context.spawn(
+                ops::task::supervised("older connections", judging)
+                    .instrument(info_span!("proxy", wl = %pod.info)),
+            );
+        }
         if let Some((proxy, listeners)) = dns_proxy.zip(dns_listeners) {
             dns::serve(&context, proxy, listeners);
         }

@@ -5,19 +5,18 @@
 //! connection list of the admin API. Sharded by worker, so that opening a connection does not contend on a lock.
 
 use std::collections::{HashMap, HashSet};
-use std::net::{IpAddr, SocketAddr};
+use std::net::SocketAddr;
 use std::sync::Arc;
 use std::sync::atomic::{AtomicU32, Ordering};
 use std::task::{Context, Poll, Waker};
 
 use admin_api::UnknownFields;
 use admin_api::ztunnel as api;
-use mesh::policy::RulesDigest;
 use ops::workers::WorkerId;
 use parking_lot::Mutex;
 use slab::Slab;
-use spiffe::SpiffeId;
 
+use super::judge::{InboundAttributes, Next};
 use super::network_policies::CheckedFlow;
 use super::suspended::RelayCollector;
 use crate::failure::Failure;
@@ -34,46 +33,6 @@ pub(crate) const LINKERD: &str = "LINKERD";
 pub(crate) const SAME_NODE: &str = "SAMENODE";
 pub(crate) const UDP: &str = "UDP";
 pub(crate) const CONNECT_UDP: &str = "CONNECTUDP";
-
-/// The attributes of an inbound connection that authorization policies match on.
-#[derive(Debug, Clone, PartialEq, Eq)]
-pub struct InboundAttributes {
-    pub source_ip: IpAddr,
-    pub identity: Option<SpiffeId>,
-    /// The original client that the peer claims to act for. Trusted only while the peer is a waypoint of the pod.
-    pub claimed_caller: Option<SpiffeId>,
-    /// The request rules that the peer claims to enforce. Trusted like the caller.
-    pub claimed_rules: Option<RulesDigest>,
-    /// Whether it is relayed to the pod's waypoint, which enforces the routes of its Linkerd Server.
-    pub is_sent_to_waypoint: bool,
-    pub destination: SocketAddr,
-}
-
-/// Leaves out the fields that have only one or two values for a pod.
-impl std::hash::Hash for InboundAttributes {
-    fn hash<H: std::hash::Hasher>(&self, state: &mut H) {
-        self.source_ip.hash(state);
-        self.identity.hash(state);
-        self.claimed_caller.hash(state);
-        self.destination.port().hash(state);
-    }
-}
-
-impl InboundAttributes {
-    /// Builds the input of policy evaluation. `is_waypoint` decides whether the peer may act on behalf of clients.
-    pub fn connection(&self, is_waypoint: impl FnOnce(&SpiffeId) -> bool) -> mesh::Connection<'_> {
-        let identity = self.identity.as_ref();
-        mesh::Connection {
-            source_ip: self.source_ip,
-            identity,
-            caller: self
-                .claimed_caller
-                .as_ref()
-                .filter(|_| identity.is_some_and(is_waypoint)),
-            destination: self.destination,
-        }
-    }
-}
 
 /// One connection as the admin view shows it.
 #[derive(Debug, Clone, PartialEq, Eq, Hash)]
@@ -475,9 +434,20 @@ impl TrackedConnection {
         self.shard.reauthorize(entry, &authorize)
     }
 
-    /// Records the verdict of the initial authorization.
-    pub(crate) fn set_verdict(&self, verdict: Arc<str>) {
-        self.shard.state.lock().entries[self.key as usize].set_verdict(verdict);
+    /// Records the result of the initial authorization.
+    pub(crate) fn admit(&self, verdict: Arc<str>, next: Next) {
+        let entry = &mut self.shard.state.lock().entries[self.key as usize];
+        if entry.stopped.is_none() {
+            let SharedInfo {
+                mut attrs,
+                mut view,
+            } = SharedInfo::clone(&entry.info);
+            if let Some(attrs) = &mut attrs {
+                attrs.next = next;
+            }
+            view.verdict = Some(verdict);
+            entry.info = SharedInfo::intern(attrs, view);
+        }
     }
 
     pub(crate) fn set_flow(&self, flow: CheckedFlow) {
@@ -553,14 +523,8 @@ mod tests {
 
     fn to_port(port: u16) -> Option<InboundAttributes> {
         let destination = SocketAddr::new([10, 0, 0, 2].into(), port);
-        Some(InboundAttributes {
-            is_sent_to_waypoint: false,
-            source_ip: [10, 0, 0, 1].into(),
-            identity: None,
-            claimed_caller: None,
-            claimed_rules: None,
-            destination,
-        })
+        let (source, protocol) = ([10, 0, 0, 1].into(), network_policy::Protocol::Tcp);
+        Some(InboundAttributes::new(source, None, destination, protocol))
     }
 
     #[test]
@@ -576,7 +540,7 @@ mod tests {
         };
         assert_eq!(connections.reauthorize(authorize), 1);
         assert_eq!(connections.reauthorize(authorize), 0, "already stopped");
-        denied.set_verdict("a first decision that comes late".into());
+        denied.admit("a first decision that comes late".into(), Next::Application);
         assert!(
             matches!(stopped(&mut denied), Poll::Ready(Failure::PolicyChanged(reason)) if &*reason == "no more")
         );

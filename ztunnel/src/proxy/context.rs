@@ -44,8 +44,9 @@ use self::certificates::RetryingCertificates;
 pub(crate) use self::connect::{CONNECT_TIMEOUT, ConnectTarget, SourceMode};
 pub(crate) use self::local_pods::LocalPods;
 pub(crate) use self::local_tunnels::LocalTunnels;
-use super::connections::{ConnectionTracker, InboundAttributes, StopReason};
+use super::connections::{ConnectionTracker, StopReason};
 use super::held_syns::HoldState;
+use super::judge::InboundAttributes;
 use super::throughput_hints::ThroughputHints;
 use crate::binding::PodInfo;
 use crate::config::{

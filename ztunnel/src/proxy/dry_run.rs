@@ -118,6 +118,8 @@ mod tests {
             sources: mesh::policy::Sources::default(),
             at_waypoints: None,
             request_rules: None,
+            guard: None,
+            whole: None,
         })
     }
 

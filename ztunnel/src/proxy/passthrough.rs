@@ -13,10 +13,11 @@ use network_policy::Protocol;
 use ops::workers::WorkerId;
 use tokio::net::TcpStream;
 
-use super::connections::{ConnectionView, InboundAttributes, LINKERD, TCP, TrackedConnection};
+use super::connections::{ConnectionView, TCP, TrackedConnection};
 use super::context::{PodContext, reset};
-use super::relay::{Ending, relay_linkerd, relay_sockets};
-use super::{linkerd, network_policies, open_routes};
+use super::judge::{Detour, InboundAttributes};
+use super::relay::{Ending, relay_sockets};
+use super::{linkerd, network_policies};
 use crate::failure::Failure;
 use crate::route;
 use crate::telemetry::{
@@ -67,10 +68,7 @@ async fn handle(
         .await;
         return Ok(());
     }
-    let waypoint = match workload.linkerd {
-        Some(_) => Box::pin(open_routes::Waypoint::find(pod, &workload, destination)).await,
-        None => None,
-    };
+
     let plaintext = PlaintextClient {
         pod,
         worker,
@@ -79,30 +77,21 @@ async fn handle(
         destination,
         protocol: Protocol::Tcp,
     };
-    let Some((record, mut tracked)) = plaintext
-        .admit(if waypoint.is_some() { LINKERD } else { TCP })
-        .await
+    let Some(Admitted {
+        record,
+        tracked,
+        detour,
+    }) = plaintext.admit(TCP).await
     else {
         reset(client);
         return Ok(());
     };
 
-    if let Some(waypoint) = waypoint {
-        match Box::pin(waypoint.connect(pod, &workload, peer)).await {
-            Ok(stream) => {
-                let ending =
-                    Box::pin(relay_linkerd(client, stream, record.meter(), &mut tracked)).await;
-                ending.finish(record, &tracked, None, None);
-            }
-            Err(failure) => {
-                reset(client);
-                record.close(Err(failure));
-            }
-        }
-        return Ok(());
-    }
-
-    let application = match pod.connect_to_app(destination, peer.ip()).await {
+    let application = match detour {
+        None => pod.connect_to_app(destination, peer.ip()).await,
+        Some(detour) => Box::pin(detour.connect(pod, worker, &workload, destination)).await,
+    };
+    let application = match application {
         Ok(application) => application,
         Err(failure) => {
             reset(client);
@@ -129,14 +118,7 @@ pub(crate) fn would_reach_application(
     let Ok(workload) = pod.try_workload_for_address(destination.ip()) else {
         return false;
     };
-    let attrs = InboundAttributes {
-        is_sent_to_waypoint: false,
-        source_ip: peer,
-        identity: None,
-        claimed_caller: None,
-        claimed_rules: None,
-        destination,
-    };
+    let attrs = InboundAttributes::new(peer, None, destination, Protocol::Tcp);
     let inbound = network_policies::Inbound {
         peer,
         identity: None,
@@ -146,7 +128,7 @@ pub(crate) fn would_reach_application(
     };
     !linkerd::is_inbound_port(&workload, destination.port())
         && inbound.is_allowed(pod, &workload)
-        && pod.allows(&attrs)
+        && pod.allows_directly(&attrs)
 }
 
 /// A connection or a UDP flow that did not come through a tunnel.
@@ -159,12 +141,16 @@ pub(super) struct PlaintextClient<'a> {
     pub protocol: Protocol,
 }
 
+/// A [`PlaintextClient`] that policy allows.
+pub(super) struct Admitted {
+    pub record: ConnectionRecord,
+    pub tracked: TrackedConnection,
+    pub detour: Option<Box<Detour>>,
+}
+
 impl PlaintextClient<'_> {
     /// Records, tracks and authorizes it. `None` if it is denied. `transport` is its [`ConnectionView::protocol`].
-    pub(super) async fn admit(
-        self,
-        transport: &'static str,
-    ) -> Option<(ConnectionRecord, TrackedConnection)> {
+    pub(super) async fn admit(self, transport: &'static str) -> Option<Admitted> {
         let record = self.open_record();
         let Self {
             pod,
@@ -174,14 +160,7 @@ impl PlaintextClient<'_> {
             destination,
             protocol,
         } = self;
-        let attrs = InboundAttributes {
-            is_sent_to_waypoint: transport == LINKERD,
-            source_ip: peer.ip(),
-            identity: None,
-            claimed_caller: None,
-            claimed_rules: None,
-            destination,
-        };
+        let attrs = InboundAttributes::new(peer.ip(), None, destination, protocol);
         let view = ConnectionView {
             src: peer,
             original_dst: None,
@@ -201,16 +180,19 @@ impl PlaintextClient<'_> {
         };
         match inbound
             .authorize(pod, workload, &tracked)
-            .and_then(|()| pod.authorize(&attrs))
+            .and_then(|()| pod.authorize(&attrs, &tracked))
             .await
         {
-            Ok(verdict) => tracked.set_verdict(verdict),
+            Ok(detour) => Some(Admitted {
+                record,
+                tracked,
+                detour,
+            }),
             Err(denied) => {
                 record.close(Err(denied));
-                return None;
+                None
             }
         }
-        Some((record, tracked))
     }
 
     fn open_record(&self) -> ConnectionRecord {

@@ -338,7 +338,7 @@ impl Target<'_> {
         let record = pod.shared.recorder.resume(self.worker, connection.record);
         let tracked = (pod.connections).track(self.worker, connection.attrs, connection.view);
         if is_inbound {
-            pod.reauthorize_resumed(&tracked);
+            pod.reauthorize_one(&tracked);
         }
         if let Some(flow) = connection.flow {
             tracked.set_flow(flow);

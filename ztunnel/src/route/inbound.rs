@@ -8,7 +8,7 @@ use std::sync::Arc;
 use admin_api::cause::Code;
 use hbone::wire::Authority;
 use http::StatusCode;
-use mesh::workload::ApplicationProtocol;
+use mesh::workload::{ApplicationProtocol, ProxyRole};
 use mesh::{AddressOwner, GatewayAddress, Ports, Service, Store, Workload, balance};
 use spiffe::SpiffeId;
 
@@ -151,14 +151,18 @@ pub fn check_exposed(
     }
 }
 
-/// Whether the peer is a waypoint of the workload, and so is trusted to name the original client. Both its identity and
-/// its source address must match the waypoint.
+/// Whether the peer is a waypoint of the workload or of its namespace, and so is trusted to name the original client. Both its
+/// identity and its source address must match the waypoint, unless that is one of a linked cluster.
 pub fn is_trusted_waypoint(
     store: &Store,
     local: &Workload,
     network: &str,
     (peer, from): (&SpiffeId, IpAddr),
 ) -> bool {
+    let services = candidate_services(store, local);
+    if services.iter().any(|service| service.trusts_waypoint(peer)) {
+        return true;
+    }
     let Some(waypoint) = store.workload_by_ip(network, from.to_canonical()) else {
         return false;
     };
@@ -168,8 +172,10 @@ pub fn is_trusted_waypoint(
         None => false,
     };
     waypoint.identity == *peer
-        && (local.waypoint.as_deref().is_some_and(is_peer)
-            || candidate_services(store, local)
+        && (waypoint.proxy_role == Some(ProxyRole::Waypoint)
+            && waypoint.namespace == local.namespace
+            || local.waypoint.as_deref().is_some_and(is_peer)
+            || services
                 .iter()
                 .any(|service| service.waypoints().any(is_peer)))
 }

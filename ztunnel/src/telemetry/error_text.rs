@@ -35,7 +35,7 @@ fn prefix(failure: &Failure, reporter: Reporter) -> Option<Cow<'static, str>> {
                 DenyReason::NotAllowed { .. } => {
                     format!("{REJECTION}: allow policies exist, but none allowed").into()
                 }
-                DenyReason::Missing { .. } => REJECTION.into(),
+                DenyReason::Missing { .. } | DenyReason::Guard { .. } => REJECTION.into(),
             });
         }
         Failure::SameNodeRejected { status, .. }

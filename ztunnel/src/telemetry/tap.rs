@@ -165,5 +165,9 @@ fn denying_policy(failure: &Failure) -> Option<String> {
         DenyReason::Rule(rule) | DenyReason::UnparsableRule(rule) => rule.policy.to_string(),
         DenyReason::NotAllowed { policy, .. } => policy.to_string(),
         DenyReason::Missing { policy } => policy.to_string(),
+        DenyReason::Guard { cause, .. } => {
+            let first = cause.objects.first();
+            first.map(|object| object.policy_name()).unwrap_or_default()
+        }
     })
 }

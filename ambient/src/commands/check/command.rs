@@ -10,6 +10,7 @@ use time::OffsetDateTime;
 use super::egress::StrictestMode;
 use super::{
     Finding, Level, control_plane, gateway_certificates, held_syns, install, linkerd, nodes,
+    older_connections,
 };
 use crate::client::admin::AdminRequest;
 use crate::client::kubectl::NAMESPACES;
@@ -138,6 +139,7 @@ pub(crate) fn findings(ztunnels: &Ztunnels, scope: &Scope) -> Vec<Finding> {
                 if let Ok(ConfigDump { state, .. }) = &result {
                     ignored = held_syns::check(&target, state, &opt_ins);
                     ignored.extend(egress.check(&target, state));
+                    ignored.extend(older_connections::check(&target, state));
                 }
                 super::check_ztunnel(&target, result, scope, now)
                     .into_iter()

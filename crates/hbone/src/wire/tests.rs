@@ -227,6 +227,7 @@ fn request() -> impl Strategy<Value = ConnectRequest> {
                 ConnectRequest {
                     payload: Payload::Tcp,
                     caller_address: None,
+                    checks: None,
                     enforced,
                     gateway: GatewayRequest {
                         source,

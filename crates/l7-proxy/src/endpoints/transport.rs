@@ -74,10 +74,12 @@ pub enum UpstreamTransport {
         expected: Arc<[SpiffeId]>,
         /// The client's identity, if the endpoint's policies need it. The stream is then not shared with other clients.
         caller: Option<SpiffeId>,
-        /// The client's address, if the mesh enforces NetworkPolicies. The same holds for the stream.
+        /// The client's address, if a policy of any kind needs it. The same holds for the stream.
         caller_address: Option<IpAddr>,
         /// The endpoint's request rules, if every request on the stream is checked against them.
         enforced: Option<RulesDigest>,
+        /// What this waypoint has checked of every call on the stream.
+        checks: Option<Arc<mesh::guard::Checks>>,
     },
     /// Linkerd's mutual TLS to the endpoint's sidecar.
     Linkerd(Arc<Linkerd>),
@@ -135,24 +137,6 @@ pub(super) struct TransportResolver<'a> {
 }
 
 impl PickedEndpoint {
-    /// Sets the caller identity only if the endpoint's policies need it, because it prevents connection sharing between
-    /// clients.
-    pub(super) fn with_caller(
-        mut self,
-        client: &SpiffeId,
-        state: &XdsState,
-        local: &LocalInfo,
-    ) -> Self {
-        if let UpstreamTransport::Tunnel { caller, .. } = &mut self.transport
-            && state
-                .mesh
-                .policies_need_caller(&self.workload, &local.identity)
-        {
-            *caller = Some(client.clone());
-        }
-        self
-    }
-
     /// The key under which the endpoint's failures are tracked.
     pub fn endpoint(&self) -> Endpoint {
         Endpoint {
@@ -423,6 +407,7 @@ pub(super) fn direct_transport(
             caller: None,
             caller_address: None,
             enforced: None,
+            checks: None,
         },
     }
 }

@@ -111,6 +111,8 @@ impl CrossNamespaceBackend {
         let attrs = ConnectionAttrs {
             source_ip: connection.source_ip,
             identity: connection.identity.clone(),
+            address_owner: connection.address_owner.clone(),
+            detour: None,
             destination: SocketAddr::new(ip, to.port),
             destination_ips: match is_parent {
                 true => Arc::clone(&connection.destination_ips),
@@ -234,7 +236,7 @@ impl Caller {
             destination,
         };
 
-        // Only a call through a waypoint is exempt from these rules, which are then checked for each request.
+        // Only a call that a waypoint sees is exempt from these rules, which are then checked for each request.
         let mut policies = xds.mesh.policies_for(workload);
         if service.waypoints().next().is_some() {
             policies = policies.without_request_rules();

@@ -155,9 +155,14 @@ impl InboundCaller<'_> {
     }
 
     /// Authorizes an opaque connection again.
-    pub(crate) fn connection_denial(self, xds: &XdsState, to: &Endpoint) -> Option<Denial> {
+    pub(crate) fn connection_denial(
+        self,
+        xds: &XdsState,
+        local: &LocalInfo,
+        to: &Endpoint,
+    ) -> Option<Denial> {
         let failure = self.check::<()>(xds, to, None).err().or_else(|| {
-            let rules = EndpointRules::find(xds, xds.mesh.workload(&to.workload)?, to.port)?;
+            let rules = EndpointRules::find(xds, local, xds.mesh.workload(&to.workload)?, to.port)?;
             rules.check_connection(self).err()
         });
         failure.map(|failure| Denial::new(failure.cause(), failure))

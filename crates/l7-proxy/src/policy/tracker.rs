@@ -113,6 +113,8 @@ mod tests {
     fn closes_only_denied_connections_and_untracks_dropped_ones() {
         let tracker = Arc::<ConnectionTracker>::default();
         let attrs = |port| ConnectionAttrs {
+            address_owner: None,
+            detour: None,
             flow: Default::default(),
             opaque: Default::default(),
             protocol: network_policy::Protocol::Tcp,

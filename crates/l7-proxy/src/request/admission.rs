@@ -1,16 +1,21 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Request admission: authorization with the current policies.
 
+use std::sync::Arc;
+
 use http::{HeaderMap, HeaderName, HeaderValue, StatusCode};
 use l7_rules::authz::rbac::Verdict;
 use l7_rules::settings::TrafficKind;
-use mesh::AccessOutcome;
+use mesh::guard::{CheckedPort, Checks};
+use mesh::{AccessOutcome, NamespacedHostname};
 
 use super::RequestContext;
 use super::filter::FilterRequest;
+use super::recheck::{AdmittedRequest, View};
 use super::reply::LocalReply;
 use crate::downstream::DownstreamConnection;
 use crate::failure::{Failure, Flag};
+use crate::policy::endpoint::Admission;
 use crate::policy::{ConnectionAttrs, EffectivePolicies};
 
 /// Names the policy rule that allowed or denied the request, if the control plane enables it.
@@ -61,6 +66,7 @@ impl RequestContext<'_> {
             decision.dry_run = Some(Verdict::Denied(Some(rule)));
         }
         let log_fields = proxy.recorder.record_decision(peer.worker, &decision);
+        let admission = Admission::of(policies, &access);
         if policies.settings.explain
             && let Some(reason) = &log_fields.policy
         {
@@ -68,18 +74,50 @@ impl RequestContext<'_> {
         }
         self.record.set_decision(log_fields);
         if !decision.verdict.is_denied() {
-            if let Some(handshakes) = &mut self.handshakes {
-                handshakes.push(super::recheck::UpgradeHandshake {
-                    head: head.clone(),
-                    uri: uri.clone(),
-                    jwt: jwt.cloned(),
-                    backend: None,
-                    sent: None,
-                });
-            }
+            self.admission = admission;
+            self.remember(request);
             return Ok(());
         }
         Err(LocalReply::denied(&policies.denial(&decision.verdict)))
+    }
+
+    /// Keeps a copy of the request for later checks, unless what it is forwarded with is enough for them.
+    pub(super) fn remember(&mut self, request: &FilterRequest<'_>) {
+        if let Some(admitted) = &mut self.admitted {
+            let FilterRequest {
+                policies,
+                head,
+                uri,
+                jwt,
+                ..
+            } = request;
+            let peer = &self.downstream.peer;
+            admitted.push(AdmittedRequest::copy(
+                self.view.clone(),
+                policies,
+                peer,
+                head,
+                uri,
+                jwt.as_ref(),
+            ));
+        }
+    }
+
+    /// What the endpoint is told of the request's checks.
+    pub(super) fn checks(&self) -> Option<Arc<Checks>> {
+        let mut checks = self.downstream.checks(self.admission)?;
+        if let View::Backend(to) = &self.view {
+            let checks = Arc::make_mut(&mut checks);
+            checks.waypoint = Box::default();
+            checks.ports.push(CheckedPort {
+                service: Some(NamespacedHostname::new(
+                    Arc::clone(&to.namespace),
+                    Arc::clone(&to.hostname),
+                )),
+                port: to.port,
+            });
+        }
+        Some(checks)
     }
 }
 

@@ -40,6 +40,7 @@ use crate::endpoints::{
 };
 use crate::failover::{self, record_outcome};
 use crate::failure::{Failure, Flag};
+use crate::policy::endpoint;
 use crate::policy::inbound::{self, InboundCaller};
 use crate::policy::request_rules::{Credentials, EndpointRules};
 use crate::proxy::Proxy;
@@ -561,15 +562,24 @@ impl Forwarder<'_> {
                 &Credentials {
                     claims: None,
                     remote_ip: Some(local.address),
+                    checks: None,
                 },
             ),
         };
         let xds = self.proxy.state.read();
         crate::policy::network::authorize(&xds, local, caller, chosen)?;
+        if matches!(self.origin, Origin::Client(_)) {
+            let checks = credentials
+                .checks
+                .as_ref()
+                .filter(|_| xds.listeners.is_none());
+            let need = endpoint::caller_need(&xds, local, checks.map(|it| &**it), chosen);
+            endpoint::report(caller, checks, need, chosen);
+        }
 
         let port = chosen.address.port();
         if let UpstreamTransport::Tunnel { enforced, .. } = &mut chosen.transport
-            && let Some(rules) = EndpointRules::find(&xds, &chosen.workload, port)
+            && let Some(rules) = EndpointRules::find(&xds, local, &chosen.workload, port)
         {
             let request = inbound::route_request(request, port);
             let rules = rules.at(chosen.address);

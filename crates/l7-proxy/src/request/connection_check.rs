@@ -9,12 +9,22 @@ use spiffe::SpiffeId;
 use super::provider::{CheckFailure, Provider};
 use crate::downstream::DownstreamConnection;
 use crate::failure::{Denial, Failure};
-use crate::policy::{EffectivePolicies, rule_object};
+use crate::policy::{ConnectionAttrs, EffectivePolicies, rule_object};
 use crate::telemetry::ProviderResult;
 
 /// Call it after the connection is authorized, and before any byte is relayed.
 pub(crate) async fn ask_authorizers(downstream: &DownstreamConnection) -> Result<(), Failure> {
-    let (proxy, attrs) = (&downstream.proxy, downstream.tracked.attrs());
+    for attrs in downstream.tracked.attrs().views() {
+        ask_for(downstream, attrs).await?;
+    }
+    Ok(())
+}
+
+async fn ask_for(
+    downstream: &DownstreamConnection,
+    attrs: &ConnectionAttrs,
+) -> Result<(), Failure> {
+    let proxy = &downstream.proxy;
     if attrs
         .opaque
         .get()
@@ -24,7 +34,7 @@ pub(crate) async fn ask_authorizers(downstream: &DownstreamConnection) -> Result
     }
 
     // If a policy has added an authorizer since, the connection is being closed.
-    let policies = EffectivePolicies::lookup(&proxy.state.read(), attrs.service.as_ref())?;
+    let policies = EffectivePolicies::of(&proxy.state.read(), attrs)?;
     for (custom, config) in policies.connection_checks(attrs) {
         let (rule, name) = (custom.rule, custom.authorizer);
         if let Some(simulation) = &proxy.simulation {

@@ -93,7 +93,8 @@ impl RequestContext<'_> {
         }
         let credentials = Credentials {
             claims: jwt.map(|jwt| Arc::new(jwt.claims)),
-            ..self.credentials
+            remote_ip: self.credentials.remote_ip,
+            checks: self.downstream.checks(Default::default()),
         };
         let head = self.outgoing_head(head, &rewritten.uri, None).ok()?;
         Some((head, target, credentials))

@@ -63,7 +63,7 @@ impl RequestContext<'_> {
         let head = request_head(downstream, request);
         chain.with_head(Direction::Request, |slot| *slot = Some(head));
         // The data of an upgraded connection follows as a body.
-        let is_end = request.body.is_end_stream() && self.handshakes.is_none();
+        let is_end = request.body.is_end_stream() && !self.is_upgrade;
         let vms = (&downstream.proxy.plugins, downstream.peer.worker);
         for plugin in plugins {
             chain.on_request_headers(vms, plugin, is_end).await?;

@@ -11,6 +11,7 @@ use l7_rules::route::{Destination, ForwardAction};
 use l7_rules::validate;
 
 use super::filter::{FILTERS_WITH_PLUGINS, Filter as _, FilterRequest};
+use super::recheck::View;
 use super::reply::LocalReply;
 use super::target::UpstreamTarget;
 use super::uri::{NormalizedUri, normalize_uri};
@@ -20,6 +21,7 @@ use crate::failure::Denial;
 use crate::failure::Failure;
 use crate::policy::EffectivePolicies;
 use crate::policy::cross_namespace::CrossNamespaceBackend;
+use crate::policy::endpoint::Admission;
 use crate::policy::verdict_cause;
 
 /// A request after a cross-namespace route's filters.
@@ -128,9 +130,13 @@ impl RequestContext<'_> {
         *head = rewritten.head_for(&backend, self);
         let policies = &backend.policies;
         self.backend_attrs = Some(Box::new(backend.attrs));
+        self.admission = Admission::default();
+        self.view = View::Backend(Box::new(to.clone()));
         let mut request = FilterRequest::new(policies, head, uri, body);
         FILTERS_WITH_PLUGINS.on_request(self, &mut request).await?;
-        if !policies.is_empty() {
+        if policies.is_empty() {
+            self.remember(&request);
+        } else {
             self.authorize(&request)?;
         }
         FILTERS_WITH_PLUGINS
@@ -140,6 +146,49 @@ impl RequestContext<'_> {
         *jwt = request.jwt;
         rewritten.remove_jwt_headers(head);
         Ok(target)
+    }
+
+    /// Admits the request of a detour for each further guard, with the tokens that it has arrived with.
+    pub(super) async fn admit_further(
+        &mut self,
+        request: &mut ClientRequest,
+    ) -> Result<(), LocalReply> {
+        let downstream = self.downstream;
+        let ClientRequest {
+            head,
+            uri,
+            body,
+            jwt,
+            ..
+        } = request;
+        let mut consumed = jwt
+            .as_ref()
+            .map(|jwt| jwt.consumed.clone())
+            .unwrap_or_default();
+        for (index, attrs) in downstream.tracked.attrs().further().iter().enumerate() {
+            let policies = EffectivePolicies::of(&downstream.proxy.state.read(), attrs);
+            let policies = policies.map_err(Failure::from)?;
+            self.record.hide_tokens(policies.token_names());
+            self.backend_attrs = Some(Box::new(attrs.clone()));
+            self.view = View::Further(index);
+            head.headers.extend(consumed.clone());
+
+            let mut request = FilterRequest::new(&policies, head, uri, body);
+            FILTERS_WITH_PLUGINS.on_request(self, &mut request).await?;
+            self.authorize(&request)?;
+            FILTERS_WITH_PLUGINS
+                .on_authorized(self, &mut request)
+                .await?;
+            if let Some(verified) = request.jwt {
+                consumed.extend(verified.consumed.clone());
+                jwt.get_or_insert(verified);
+            }
+        }
+
+        for name in consumed.keys() {
+            head.headers.remove(name);
+        }
+        Ok(())
     }
 
     /// Authorizes the copy of a request for a mirror.

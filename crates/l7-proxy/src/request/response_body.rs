@@ -7,6 +7,7 @@ use std::task::{Context, Poll, ready};
 use bytes::Bytes;
 use hyper::body::{Body, Frame, SizeHint};
 
+use super::recheck::Revocation;
 use crate::body::timer::AttemptTimer;
 use crate::body::{AnyBody, Error, PollFrame};
 use crate::failure::Failure;
@@ -27,6 +28,7 @@ pub(crate) struct ResponseBody {
     /// The upstream connection, which returns to the pool once the response has been read completely.
     lease: Option<Lease>,
     deadline: Option<Box<AttemptTimer>>,
+    revocation: Option<Revocation>,
 }
 
 impl ResponseBody {
@@ -42,6 +44,7 @@ impl ResponseBody {
             record: Some(record),
             lease,
             deadline,
+            revocation: None,
         };
         if body.inner.is_end_stream() {
             body.finish(Ok(()));
@@ -57,7 +60,14 @@ impl ResponseBody {
             record: None,
             lease: None,
             deadline: None,
+            revocation: None,
         }
+    }
+
+    /// Ends the body with an error once its request is denied.
+    pub(super) fn until(mut self, revocation: Option<Revocation>) -> Self {
+        self.revocation = revocation;
+        self
     }
 
     fn poll_part(&mut self, cx: &mut Context<'_>) -> PollFrame {
@@ -100,7 +110,21 @@ impl Body for ResponseBody {
             this.finish(Err(Failure::Timeout));
             return Poll::Ready(Some(Err(Failure::Timeout.into())));
         }
-        match ready!(this.poll_part(cx)) {
+        let polled = this.poll_part(cx);
+        // Most responses are complete by now, and never wait for a change.
+        let goes_on =
+            matches!(polled, Poll::Pending | Poll::Ready(Some(Ok(_)))) && !this.is_end_stream();
+        if goes_on
+            && let Some(revocation) = &mut this.revocation
+            && let Poll::Ready(reason) = revocation.as_mut().poll(cx)
+        {
+            this.revocation = None;
+            let failure = Failure::PolicyChanged(reason);
+            this.finish(Err(failure.clone()));
+            return Poll::Ready(Some(Err(failure.into())));
+        }
+
+        match ready!(polled) {
             Some(Ok(frame)) => {
                 if let Some(record) = &mut this.record {
                     record.record_frame(&frame);

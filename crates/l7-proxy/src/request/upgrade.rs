@@ -22,7 +22,7 @@ use l7_rules::validate::InvalidRequest;
 use tokio::io::copy_bidirectional;
 use tokio_util::either::Either;
 
-use super::recheck::{self, UpgradeHandshake};
+use super::recheck::Revocation;
 use crate::downstream::DownstreamConnection;
 use crate::failure::Failure;
 use crate::http2::{OnTunnel, Tunnel};
@@ -233,7 +233,7 @@ impl UpgradedStreams {
         mut self,
         mut record: Box<RequestRecord>,
         downstream: Arc<DownstreamConnection>,
-        handshakes: Vec<UpgradeHandshake>,
+        revocation: Option<Revocation>,
     ) {
         tokio::spawn(async move {
             if let Some(lease) = &mut self.lease {
@@ -254,7 +254,7 @@ impl UpgradedStreams {
             let result = tokio::select! {
                 result = relay => result,
                 reason = downstream.tracked.stop().stopped() => Err(Failure::PolicyChanged(reason)),
-                reason = recheck::wait_for_denial(&downstream, &handshakes) => Err(Failure::PolicyChanged(reason)),
+                Some(reason) = futures_util::future::OptionFuture::from(revocation) => Err(Failure::PolicyChanged(reason)),
             };
             let result = result.map(|(received, sent)| record.add_upgraded_bytes(received, sent));
             #[cfg(feature = "wasm")]

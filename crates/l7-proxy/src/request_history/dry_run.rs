@@ -197,6 +197,7 @@ impl AccessRecord {
             destination_ips: self.destination_ip.as_slice(),
             destination_port: self.port,
             trust_domains,
+            address_owner: None,
             server_name,
             request,
         })

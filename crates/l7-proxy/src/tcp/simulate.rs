@@ -64,7 +64,12 @@ pub(crate) async fn simulate(
         let call = connect::resolve(proxy, peer, destination, picked)
             .await
             .and_then(|mut endpoint| {
-                connect::authorize(proxy, peer, &mut endpoint)?;
+                connect::authorize(
+                    proxy,
+                    peer,
+                    downstream.connection_checks().as_ref(),
+                    &mut endpoint,
+                )?;
                 connect::check_address(proxy, destination, &endpoint)?;
                 let xds = proxy.state.read();
                 InboundCaller::from(attrs).check::<()>(

@@ -72,6 +72,15 @@ impl ConnectionKey {
 impl Hash for ConnectionKey {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.address.hash(state);
+        if let UpstreamTransport::Tunnel {
+            caller,
+            caller_address,
+            ..
+        } = &self.transport
+        {
+            caller.hash(state);
+            caller_address.hash(state);
+        }
         self.proxy_header.hash(state);
         self.version.hash(state);
     }

@@ -22,6 +22,7 @@ mod explain;
 mod forwarded_for;
 mod pattern;
 mod template;
+mod unread;
 
 use std::fmt;
 use std::net::IpAddr;
@@ -33,17 +34,22 @@ use serde_json::{Map, Value};
 use spiffe::SpiffeId;
 
 use self::condition::Condition;
-pub use self::decide::{CustomMatch, Decision, RuleRef, Verdict, custom_matches, decide, verdict};
+pub use self::decide::{
+    CustomMatch, Decision, RuleRef, Verdict, custom_matches, decide, verdict, vouches,
+};
 pub use self::explain::{explain, rule_on_address};
 pub use self::forwarded_for::remote_ip;
 pub(crate) use self::pattern::{Case, Cidr, Pattern};
 pub use self::template::Template;
+pub use self::unread::verdict_unread;
 
 /// All attributes of a request or connection that rules can match on.
 #[derive(Debug, Clone, Copy)]
 pub struct AccessContext<'r> {
     /// The client's mTLS identity. Without one, no condition on the identity matches.
     pub identity: Option<&'r SpiffeId>,
+    /// For a client without an identity: that of the workload which has its address. It counts only against the client.
+    pub address_owner: Option<&'r SpiffeId>,
     /// The source address of the client's tunnel.
     pub source_ip: IpAddr,
     /// The client address from `X-Forwarded-For` if proxies are trusted; otherwise `source_ip`. `None` if a trusted proxy
@@ -124,6 +130,9 @@ struct Rule {
     uses_http: bool,
     /// Whether it has a condition on the SNI.
     uses_sni: bool,
+    /// Whether it lists the identities, addresses or tokens that it matches.
+    names_source: bool,
+    reads_headers: bool,
 }
 
 /// A list of alternatives (OR), each a list of conditions (AND).
@@ -200,6 +209,11 @@ impl Policy {
         self.dry_run
     }
 
+    /// Whether any rule matches on a header other than `Host`.
+    pub fn reads_headers(&self) -> bool {
+        self.rules.iter().any(|rule| rule.reads_headers)
+    }
+
     /// Whether any rule matches on the SNI.
     pub fn uses_sni(&self) -> bool {
         self.rules.iter().any(|rule| rule.uses_sni)
@@ -252,6 +266,8 @@ impl Rule {
             index: rule.index,
             uses_http: conditions().any(Condition::uses_http),
             uses_sni: conditions().any(Condition::uses_sni),
+            names_source: conditions().any(Condition::names_source),
+            reads_headers: conditions().any(Condition::reads_header),
             clauses,
         })
     }

@@ -65,12 +65,7 @@ pub fn normalize(path: &str, mode: Normalization) -> Result<Cow<'_, str>, PathEr
     let mut normalized = remove_dot_segments(&decoded.replace('\\', "/"));
     if mode != Normalization::Base {
         // Merge after removing dot segments, as Istio's proxies do: "/a//../b" is "/a/b".
-        let mut after_slash = false;
-        normalized.retain(|byte| {
-            let is_repeated = after_slash && byte == '/';
-            after_slash = byte == '/';
-            !is_repeated
-        });
+        normalized = merge_slashes(normalized);
     }
     Ok(match normalized == path {
         true => Cow::Borrowed(path),
@@ -131,6 +126,62 @@ pub(crate) fn decode(path: &str, wanted: impl Fn(u8) -> bool) -> String {
         }
     }
     String::from_utf8_lossy(&decoded).into_owned()
+}
+
+/// A path as some server reads it.
+pub(crate) struct Reading {
+    pub path: String,
+    /// Whether it comes from the removal of dot segments.
+    pub is_resolved: bool,
+}
+
+/// What else servers take a path for. They decode escapes, drop the parameters of segments, merge slashes and remove dot
+/// segments, in several orders. Empty for a path to which none of that applies.
+pub(crate) fn readings(path: &str) -> Vec<Reading> {
+    let mut readings = Vec::new();
+    if !path.starts_with('/')
+        || is_normalized(path, Normalization::MergeSlashes) && !path.contains(';')
+    {
+        return readings;
+    }
+
+    let decoded = |path: &str| decode(path, |_| true).replace('\\', "/");
+    let without_parameters =
+        |path: &str| Vec::from_iter(path.split('/').map(segment_name)).join("/");
+    let forms = [
+        decode(path, |byte| !is_slash(byte)),
+        without_parameters(path),
+        decoded(path),
+        decoded(&without_parameters(path)),
+        without_parameters(&decoded(path)),
+    ];
+    for form in forms {
+        let merged = merge_slashes(form.clone());
+        for unresolved in [form, merged] {
+            let resolved = remove_dot_segments(&unresolved);
+            if resolved != unresolved {
+                readings.push(Reading {
+                    path: merge_slashes(resolved),
+                    is_resolved: true,
+                });
+            }
+            readings.push(Reading {
+                path: unresolved,
+                is_resolved: false,
+            });
+        }
+    }
+    readings
+}
+
+fn merge_slashes(mut path: String) -> String {
+    let mut after_slash = false;
+    path.retain(|byte| {
+        let is_repeated = after_slash && byte == '/';
+        after_slash = byte == '/';
+        !is_repeated
+    });
+    path
 }
 
 /// A segment without its parameters: servlet containers read `..;x` as `..`, and so does Envoy.

@@ -24,6 +24,10 @@ pub fn policy_object(key: &str) -> Option<ObjectRef> {
         (PEER_AUTHENTICATION, name)
     } else if let Some(name) = name.strip_prefix(REQUIRED_TOKEN_PREFIX) {
         ("RequestAuthentication", name)
+    } else if let Some(name) = name.strip_prefix(proto::GUARD_PREFIX) {
+        ("Service", name)
+    } else if let Some(name) = name.strip_prefix(proto::WHOLE_POLICY_PREFIX) {
+        (AUTHORIZATION_POLICY, name)
     } else if let Some(server) = server {
         ("Server", server.split(':').next()?)
     } else if name.contains(['_', ':']) {
@@ -105,6 +109,7 @@ impl DenyReason {
                     .filter_map(|policy| policy_object(&policy.key()));
                 Cause::new(Code::NoAllowRule, objects)
             }
+            Self::Guard { cause, .. } => Cause::clone(cause),
             Self::Missing { policy } => Cause::new(Code::PolicyMissing, policy_object(policy)),
         }
     }

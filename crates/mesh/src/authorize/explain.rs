@@ -2,9 +2,10 @@
 //! Names the fields by which rules do not match a connection.
 
 use super::{
-    Connection, Decision, DenyReason, PolicySet, authorize, clause_matches, match_matches,
+    Connection, Decision, DenyReason, PolicySet, as_seen_by, authorize, clause_matches,
+    match_matches,
 };
-use crate::policy::{Match, Sources};
+use crate::policy::{Action, Match};
 
 /// One line for each rule that would reverse the decision if it matched.
 pub fn explain(policies: &PolicySet, connection: &Connection<'_>) -> Vec<String> {
@@ -19,21 +20,16 @@ pub fn explain(policies: &PolicySet, connection: &Connection<'_>) -> Vec<String>
     let mut lines = Vec::new();
     // No object has an underscore in its name, so those are generated.
     for policy in policies.iter().filter(|policy| !policy.name.contains('_')) {
-        let connection = &Connection {
-            caller: connection
-                .caller
-                .filter(|_| policy.sources == Sources::PeerAndCaller),
-            ..*connection
-        };
+        let connection = &as_seen_by(policy, connection);
         for (index, rule) in policy.rules.iter().enumerate() {
             let failed = rule
                 .clauses
                 .iter()
-                .filter(|clause| !clause_matches(clause, connection));
+                .filter(|clause| !clause_matches(clause, policy.action, connection));
             let mut fields = Vec::from_iter(
                 failed
                     .flat_map(|clause| &clause.matches)
-                    .flat_map(|one| unmet(one, connection)),
+                    .flat_map(|one| unmet(one, policy.action, connection)),
             );
             fields.dedup();
             if !fields.is_empty() {
@@ -49,7 +45,7 @@ pub fn explain(policies: &PolicySet, connection: &Connection<'_>) -> Vec<String>
 }
 
 /// Evaluates each field by itself.
-fn unmet(all: &Match, connection: &Connection<'_>) -> Vec<String> {
+fn unmet(all: &Match, action: Action, connection: &Connection<'_>) -> Vec<String> {
     macro_rules! only {
         ($field:ident) => {
             Match {
@@ -61,9 +57,13 @@ fn unmet(all: &Match, connection: &Connection<'_>) -> Vec<String> {
 
     let client = connection
         .caller
-        .or(connection.identity)
+        .map_or(connection.identity, |caller| caller.identity)
         .map_or("a client without an identity", |id| id.principal());
-    let source = &*format!("the peer's address {}", connection.source_ip);
+    let source = match connection.caller.and_then(|caller| caller.ip) {
+        Some(ip) => format!("the caller's address {ip}"),
+        None => format!("the peer's address {}", connection.source_ip),
+    };
+    let source = &*source;
     let address = &*format!("the pod's address {}", connection.destination.ip());
     let port = &*format!("the pod's port {}", connection.destination.port());
     let fields = [
@@ -102,7 +102,7 @@ fn unmet(all: &Match, connection: &Connection<'_>) -> Vec<String> {
     ];
     let unmet = fields
         .iter()
-        .filter(|(field, ..)| !field.is_empty() && !match_matches(field, connection));
+        .filter(|(field, ..)| !field.is_empty() && !match_matches(field, action, connection));
     unmet
         .map(|(_, value, cause)| format!("{value} {cause}"))
         .collect()

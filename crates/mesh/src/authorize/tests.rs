@@ -29,6 +29,8 @@ fn policy_of_rules(name: &str, action: Action, rules: Vec<Rule>) -> Arc<Policy> 
         sources: Sources::default(),
         at_waypoints: None,
         request_rules: None,
+        guard: None,
+        whole: None,
     })
 }
 
@@ -400,7 +402,10 @@ fn check_caller(m: Match, without_caller: bool, with_caller: bool) {
     let connection = connection(Some(&waypoint));
     assert_eq!(authorize(&set, &connection).is_allowed(), without_caller);
     let proxied = Connection {
-        caller: Some(&web),
+        caller: Some(Caller {
+            identity: Some(&web),
+            ..Caller::default()
+        }),
         ..connection
     };
     assert_eq!(authorize(&set, &proxied).is_allowed(), with_caller);
@@ -408,7 +413,38 @@ fn check_caller(m: Match, without_caller: bool, with_caller: bool) {
 }
 
 #[test]
-fn rules_match_the_waypoint_or_the_original_client() {
+fn a_deny_rule_matches_the_pod_that_has_a_plaintext_clients_address() {
+    let owner = WEB.parse().unwrap();
+    let plaintext = Connection {
+        caller: Some(Caller {
+            address_owner: Some(&owner),
+            ..Caller::default()
+        }),
+        ..connection(None)
+    };
+    let namespaces = || Values::from(vec![exact("front")]);
+    let listing = Match {
+        namespaces: namespaces(),
+        ..Match::default()
+    };
+    let excluding = Match {
+        not_namespaces: namespaces(),
+        ..Match::default()
+    };
+    // The address proves nothing, so none of the four admits it.
+    for action in [Action::Allow, Action::Deny] {
+        for m in [&listing, &excluding] {
+            let set = set(&[policy("p", action, std::slice::from_ref(m))]);
+            assert!(
+                !authorize(&set, &plaintext).is_allowed(),
+                "{action:?} {m:?}"
+            );
+        }
+    }
+}
+
+#[test]
+fn rules_match_the_original_client_or_name_the_waypoint() {
     let principals = |text: &str| Values::from(vec![exact(text)]);
     let namespaces = |text: &str| Values::from(vec![exact(text)]);
     let m = Match::default;
@@ -450,6 +486,15 @@ fn rules_match_the_waypoint_or_the_original_client() {
         },
         false,
         true,
+    );
+    // The waypoint's namespace opens nothing.
+    check_caller(
+        Match {
+            namespaces: namespaces("gate"),
+            ..m()
+        },
+        true,
+        false,
     );
     // An excluded client is also excluded behind a waypoint.
     check_caller(

@@ -7,8 +7,9 @@ use ipnet::IpNet;
 use proto::security as wire;
 
 use super::{ConvertError, FieldError, parse_enum, parse_ip, required};
+use crate::address::NamespacedHostname;
 use crate::policy::{
-    Action, Clause, Enforcement, Match, Policy, PolicyScope, RequestRules, Rule,
+    Action, Clause, Enforcement, Guard, Match, Policy, PolicyScope, RequestRules, Rule,
     ServiceAccountMatch, Sources, StringMatch, Unparsable, Values, WaypointRules,
 };
 
@@ -54,9 +55,27 @@ fn convert(wire: wire::Authorization) -> Result<Policy, FieldError> {
         request_rules: wire
             .request_rules
             .map(|rules| Arc::new(RequestRules::new(rules.rules.into(), rules.policy.into()))),
+        guard: wire
+            .guard
+            .map(|wire_guard| Arc::new(guard(wire_guard, &wire.namespace))),
+        whole: (!wire.whole_policy.is_empty())
+            .then(|| Arc::new(WaypointRules::new(wire.whole_policy.into()))),
         name: wire.name.into(),
         namespace: wire.namespace.into(),
     })
+}
+
+fn guard(wire: wire::Guard, namespace: &str) -> Guard {
+    Guard {
+        service: (!wire.hostname.is_empty())
+            .then(|| NamespacedHostname::new(namespace, wire.hostname)),
+        has_own_policy: wire.has_own_policy,
+        waypoint: wire.waypoint.into(),
+        policies: wire.policies.into_iter().map(Arc::from).collect(),
+        checks_all_ports: wire.checks_all_ports,
+        checked_ports: wire.checked_ports.into(),
+        trust_domains: wire.trust_domains.into_iter().map(Box::from).collect(),
+    }
 }
 
 fn rule(rule: wire::Rule) -> Rule {

@@ -68,6 +68,11 @@ fn convert(wire: wire::Workload, uid: &Arc<str>) -> Result<Workload, FieldError>
                 .map(Into::into),
             udp_tunnel: wire.udp_tunnel,
             draining: wire.draining,
+            proxy_role: match wire::ProxyRole::try_from(wire.proxy_role) {
+                Ok(wire::ProxyRole::WaypointProxy) => Some(crate::workload::ProxyRole::Waypoint),
+                Ok(wire::ProxyRole::GatewayProxy) => Some(crate::workload::ProxyRole::Gateway),
+                Ok(wire::ProxyRole::NoProxy) | Err(_) => None,
+            },
             exclusions: wire
                 .exclusions
                 .map(|wire| exclusions(*wire).map(Box::new))

@@ -6,9 +6,9 @@ use std::sync::OnceLock;
 
 use xxhash_rust::xxh64::xxh64;
 
-/// The DENY rules of a policy that have HTTP conditions.
+/// The rules of a policy that have HTTP conditions.
 ///
-/// ztunnel has them without those conditions, so they deny more. A waypoint enforces them whole, and names the version
+/// ztunnel has such DENY rules without those conditions, and lacks such ALLOW rules, so it denies more. A waypoint enforces them whole, and names the version
 /// that it has in each CONNECT request. ztunnel skips them if that is its own version.
 #[derive(Debug, PartialEq, Eq)]
 pub struct RequestRules {

@@ -7,7 +7,7 @@ use std::sync::Arc;
 use spiffe::SpiffeId;
 
 use crate::authorize::PolicySet;
-use crate::policy::{Policy, PolicyScope};
+use crate::policy::{CallerNeed, Guard, Policy, PolicyScope};
 use crate::workload::Workload;
 
 #[derive(Debug, Default)]
@@ -16,8 +16,9 @@ pub(super) struct PolicyIndex {
     /// Namespace-scoped policies, by namespace. One with an empty namespace is treated as global.
     by_namespace: HashMap<Arc<str>, BTreeMap<Arc<str>, Arc<Policy>>>,
     global: BTreeMap<Arc<str>, Arc<Policy>>,
-    /// Keys of the policies that match on the source identity.
-    identity_based: HashSet<Arc<str>>,
+    /// Keys of the policies that match on the caller.
+    caller_based: HashSet<Arc<str>>,
+    guard_count: usize,
     /// How many policies have request rules.
     with_request_rules: usize,
 }
@@ -31,9 +32,10 @@ impl PolicyIndex {
         }
         self.remove(&key);
         let policy = Arc::new(policy);
-        if policy.has_identity_conditions() {
-            self.identity_based.insert(key.clone());
+        if policy.has_caller_conditions() {
+            self.caller_based.insert(key.clone());
         }
+        self.guard_count += usize::from(policy.guard.is_some());
         self.with_request_rules += usize::from(policy.request_rules.is_some());
         match policy.scope {
             PolicyScope::WorkloadSelector => {}
@@ -55,7 +57,8 @@ impl PolicyIndex {
             return false;
         };
         self.global.remove(key);
-        self.identity_based.remove(key);
+        self.caller_based.remove(key);
+        self.guard_count -= usize::from(policy.guard.is_some());
         self.with_request_rules -= usize::from(policy.request_rules.is_some());
         if let Some(namespace) = self.by_namespace.get_mut(&policy.namespace) {
             namespace.remove(key);
@@ -84,7 +87,34 @@ impl PolicyIndex {
         {
             set.add(policy);
         }
-        self.add_referenced(workload, set)
+        let mut set = self.add_referenced(workload, set);
+
+        let named = self.guards(workload).flat_map(|(_, guard)| &guard.policies);
+        let missing = named.filter(|key| !self.by_key.contains_key(*key));
+        set.missing.extend(missing.cloned());
+        set
+    }
+
+    /// The guards of a workload, with their keys. Waypoints and gateways have none.
+    pub(super) fn guards<'p>(
+        &'p self,
+        workload: &'p Workload,
+    ) -> impl Iterator<Item = (&'p Arc<str>, &'p Guard)> {
+        let may_have_any = self.guard_count > 0 && workload.proxy_role.is_none();
+        let policies = may_have_any.then(|| self.applying(workload));
+        let policies = policies.into_iter().flatten();
+        policies.filter_map(|(key, policy)| Some((key, policy.guard.as_deref()?)))
+    }
+
+    /// The policies of a workload that have arrived.
+    fn applying<'p>(
+        &'p self,
+        workload: &'p Workload,
+    ) -> impl Iterator<Item = (&'p Arc<str>, &'p Arc<Policy>)> {
+        let scoped = self.by_namespace.get(&workload.namespace);
+        let scoped = scoped.into_iter().chain([&self.global]).flatten();
+        let referenced = workload.authorization_policies.iter();
+        scoped.chain(referenced.filter_map(|key| self.by_key.get_key_value(key)))
     }
 
     /// Adds the policies that a workload references itself.
@@ -98,20 +128,16 @@ impl PolicyIndex {
         set
     }
 
-    /// Whether a policy that applies to the workload references an identity other than `peer`.
-    pub(super) fn need_caller(&self, workload: &Workload, peer: &SpiffeId) -> bool {
+    pub(super) fn caller_need(&self, workload: &Workload, waypoint: &SpiffeId) -> CallerNeed {
         // Fast path for the common case; this runs for every request.
-        if self.identity_based.is_empty() {
-            return false;
+        if self.caller_based.is_empty() {
+            return CallerNeed::Nothing;
         }
-        let needs_caller = |policy: &Policy| policy.references_other_identity(peer);
-        let scoped = self.by_namespace.get(&workload.namespace);
-        let scoped = scoped.into_iter().chain([&self.global]).flatten();
-        let referenced = workload.authorization_policies.iter();
-        let referenced = referenced.filter_map(|key| self.by_key.get_key_value(key));
-        scoped
-            .chain(referenced)
-            .any(|(key, policy)| self.identity_based.contains(key) && needs_caller(policy))
+        self.applying(workload)
+            .filter(|(key, _)| self.caller_based.contains(*key))
+            .map(|(_, policy)| policy.caller_need(waypoint))
+            .max()
+            .unwrap_or(CallerNeed::Nothing)
     }
 
     pub(super) fn iter(&self) -> impl Iterator<Item = (&Arc<str>, &Arc<Policy>)> {

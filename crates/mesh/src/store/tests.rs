@@ -48,6 +48,8 @@ pub(crate) fn policy(namespace: &str, name: &str, scope: PolicyScope) -> Policy 
         sources: crate::policy::Sources::default(),
         at_waypoints: None,
         request_rules: None,
+        guard: None,
+        whole: None,
     }
 }
 
@@ -401,7 +403,8 @@ fn policies_need_the_caller_only_if_they_reference_other_identities() {
     let mut store = Store::new(None);
     let mut pod = workload("u", "10.0.0.1");
     pod.authorization_policies = vec!["shop/named".into()];
-    let needs_caller = |store: &Store| store.policies_need_caller(&pod, &id("waypoint"));
+    let needs_caller =
+        |store: &Store| store.caller_need(&pod, &id("waypoint")) != CallerNeed::Nothing;
     assert!(!needs_caller(&store));
     let waypoint = with_principal("cluster.local/ns/shop/sa/waypoint");
     put(

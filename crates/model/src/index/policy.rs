@@ -6,6 +6,7 @@ pub(crate) mod authorization;
 mod budget;
 pub(crate) mod bypass;
 pub(crate) mod callers;
+pub(crate) mod guards;
 pub(crate) mod peer_authentication;
 pub(crate) mod proxy_settings;
 pub(crate) mod request_authentication;
@@ -23,5 +24,6 @@ area! {
         authentications: request_authentication::RequestAuthentications,
         telemetries: telemetry::Telemetries,
         required_waypoints: bypass::RequiredWaypoints,
+        guards: guards::Guards,
     }
 }

@@ -102,15 +102,60 @@ fn a_source_that_nothing_can_match_is_reported() {
 }
 
 #[test]
-fn a_gateway_that_skips_a_waypoints_deny_rule_is_reported() {
-    let policy = format!(
-        "{SERVICE}, action: DENY, rules: [{{to: [{{operation: {{ports: ['80'], paths: [/admin]}}}}]}}]"
-    );
-    for ingress in [HTTP_ROUTE, VIRTUAL_SERVICE] {
+fn a_service_that_refuses_its_gateway_is_reported() {
+    let admin = "to: [{operation: {ports: ['80'], paths: [/admin]}}]";
+    let from = |account| {
+        format!("from: [{{source: {{principals: [cluster.local/ns/shop/sa/{account}]}}}}]")
+    };
+    let refused = Some(Code::GatewayRefused);
+    for (rules, expected) in [
+        (format!("action: DENY, rules: [{{{admin}}}]"), None),
+        (format!("rules: [{{{admin}}}]"), None),
+        (
+            format!("rules: [{{{}, {admin}}}]", from("edge-istio")),
+            None,
+        ),
+        (
+            format!("rules: [{{{}, {admin}}}]", from("default")),
+            refused,
+        ),
+        (
+            format!("action: DENY, rules: [{{{}}}]", from("edge-istio")),
+            refused,
+        ),
+    ] {
+        for ingress in [HTTP_ROUTE, VIRTUAL_SERVICE] {
+            let found = codes(ingress, &format!("{SERVICE}, {rules}"));
+            assert_eq!(found, expected.as_slice(), "{rules} {ingress}");
+        }
+    }
+}
+
+#[test]
+fn a_gateway_that_removes_its_backends_token_is_reported() {
+    let authentication = |name: &str, target: &str, more: &str| {
+        format!(
+            "{{apiVersion: security.istio.io/v1, kind: RequestAuthentication, metadata: {{name: {name}}},
+              spec: {{{target}, jwtRules: [{{issuer: login, jwksUri: 'https://login.example/keys', {more}}}]}}}}"
+        )
+    };
+    let gateway = "targetRefs: [{group: gateway.networking.k8s.io, kind: Gateway, name: edge}]";
+    let login = format!("{SERVICE}, rules: [{{from: [{{source: {{requestPrincipals: ['*']}}}}]}}]");
+    for (forwards, is_reported) in [(false, true), (true, false)] {
+        let objects = [
+            HTTP_ROUTE.to_owned(),
+            authentication("api", SERVICE, ""),
+            authentication(
+                "edge",
+                gateway,
+                &format!("forwardOriginalToken: {forwards}"),
+            ),
+        ];
+        let found = codes(&objects.join("\n---\n"), &login);
         assert_eq!(
-            codes(ingress, &policy),
-            [Code::WaypointSkipped],
-            "{ingress}"
+            found.contains(&Code::GatewayRefused),
+            is_reported,
+            "{found:?}"
         );
     }
 }

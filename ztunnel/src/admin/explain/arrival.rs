@@ -5,15 +5,19 @@ use std::net::SocketAddr;
 use std::sync::Arc;
 
 use admin_api::explain::{self as api, Decision};
-use admin_api::ztunnel::{PolicyVerdict, Transport};
-use mesh::Workload;
+use admin_api::ztunnel::{HopTarget, PolicyVerdict, Transport};
+use mesh::guard::Checks;
 use mesh::policy::RulesDigest;
 use mesh::workload::TunnelProtocol;
+use mesh::{PickContext, Workload};
 use network_policy::Protocol;
 use proxy_core::explain::ParsedCall;
 
-use super::path::{NO_POLICIES_EXCLUDED, NO_POLICIES_OUTSIDE, is_exempt};
-use super::{ExplainContext, apply_network_policies, evaluate, no_policy};
+use super::path::{
+    NO_POLICIES_EXCLUDED, NO_POLICIES_OUTSIDE, TunnelHop, address_towards, is_exempt,
+};
+use super::{ExplainContext, apply_network_policies, judge, no_policy};
+use crate::proxy::judge::{Claims, Detour, InboundAttributes, pick_instance};
 use crate::proxy::network_policies::Inbound;
 use crate::route::{self, InboundRouteError, ProxyPorts};
 
@@ -61,9 +65,7 @@ pub(crate) fn arrive(
     };
 
     let peer = call.client().ip();
-    let is_from_waypoint = identity.as_ref().is_some_and(|identity| {
-        route::is_trusted_waypoint(ctx.store, workload, ctx.network, (identity, peer))
-    });
+
     let is_excluded = protocol == Protocol::Tcp
         && identity.is_none()
         && is_exempt(workload, peer, destination.port());
@@ -78,19 +80,26 @@ pub(crate) fn arrive(
         address: destination,
         protocol,
     };
-    let (mut verdict, rules) = match (is_captured, protocol) {
-        (true, _) => authorize(
-            ctx,
-            parsed,
-            &application,
-            is_from_waypoint.then_some(parsed),
-        ),
-        (false, Protocol::Udp) => (
-            no_policy("no mesh policy applies: the destination's UDP is not captured"),
-            Vec::new(),
-        ),
-        (false, _) if is_excluded => (no_policy(NO_POLICIES_EXCLUDED), Vec::new()),
-        (false, _) => (no_policy(NO_POLICIES_OUTSIDE), Vec::new()),
+    let claims = &call.claims;
+    let attrs = InboundAttributes {
+        claims: Claims {
+            caller: parsed.caller.clone(),
+            caller_address: claims.caller_address,
+            rules: claims.enforced_rules.map(RulesDigest),
+            checks: claims.checks.as_deref().map(Checks::decode).map(Arc::new),
+        },
+        ..InboundAttributes::new(peer, identity.clone(), destination, protocol)
+    };
+    let (mut verdict, rules, detour) = if is_captured {
+        let judged = judge(ctx, workload, &attrs);
+        (judged.verdict, judged.rules, judged.detour)
+    } else {
+        let reason = match protocol {
+            Protocol::Udp => "no mesh policy applies: the destination's UDP is not captured",
+            _ if is_excluded => NO_POLICIES_EXCLUDED,
+            _ => NO_POLICIES_OUTSIDE,
+        };
+        (no_policy(reason), Vec::new(), None)
     };
 
     let inbound = Inbound {
@@ -120,6 +129,9 @@ pub(crate) fn arrive(
         decision
             .unchecked
             .push("the policy of the destination's own proxy".to_owned());
+    }
+    if let Some(next) = detour.and_then(|detour| to_waypoint(ctx, &application, &detour, call)) {
+        return (decision.followed_by(next), None);
     }
     if protocol == Protocol::Tcp
         && !has_passed_waypoint(ctx, parsed, workload)
@@ -182,29 +194,40 @@ fn route_inbound(
     Ok(route::next_hop(store, workload, address.ip(), network, ports, authority)?.destination)
 }
 
-/// `trusted` is the call if it comes from the pod's waypoint, whose claims then count. Also returns why other rules do not match.
-fn authorize(
+/// The call that the waypoint of a detour gets.
+fn to_waypoint(
     ctx: ExplainContext<'_>,
-    parsed: &ParsedCall,
     application: &Application,
-    trusted: Option<&ParsedCall>,
-) -> (PolicyVerdict, Vec<String>) {
-    let mut policies = ctx.store.policies_for(&application.workload);
-    let enforced = trusted
-        .and_then(|trusted| trusted.call.claims.enforced_rules)
-        .map(RulesDigest);
-    if enforced.is_some() && enforced == policies.request_rules_digest() {
-        policies = policies.without_request_rules();
-    }
-
-    let connection = mesh::Connection {
-        source_ip: parsed.call.client().ip(),
-        identity: parsed.identity.as_ref(),
-        caller: trusted.and_then(|trusted| trusted.caller.as_ref()),
-        destination: application.address,
+    detour: &Detour,
+    call: &api::Call,
+) -> Option<api::Call> {
+    let Application {
+        workload, address, ..
+    } = application;
+    let context = PickContext {
+        health: ctx.health,
+        tried: &[],
+        now: ctx.now,
     };
-    (
-        evaluate(&application.workload, &policies, &connection),
-        mesh::explain(&policies, &connection),
-    )
+    let waypoint = pick_instance(ctx.store, &detour.waypoint, workload, context)?.workload;
+    let hop = TunnelHop {
+        client: &workload.identity,
+        server: &waypoint,
+        address: SocketAddr::new(address_towards(&waypoint, address.ip())?, hbone::wire::PORT),
+        authority: address.to_string(),
+        expected: std::slice::from_ref(&waypoint.identity),
+    };
+    let mut hop = hop.explain(ctx, HopTarget::Waypoint, PolicyVerdict::default());
+    hop.on_behalf_of = detour.caller.as_ref().map(ToString::to_string);
+    Some(api::Call {
+        hop,
+        source_ip: Some(address.ip()),
+        claims: api::TunnelClaims {
+            caller_address: Some(detour.caller_address),
+            checks: Some(detour.checks.encode().into()),
+            ..api::TunnelClaims::default()
+        },
+        payload: call.payload.clone(),
+        ..api::Call::default()
+    })
 }

@@ -12,6 +12,8 @@ use std::sync::Arc;
 use admin_api::cause::Code;
 use admin_api::ztunnel::{Explanation, Hop, HopTarget, PolicyVerdict, Transport};
 use mesh::balance::{self, PortRule};
+use mesh::guard::{self, CheckedPort, Checks};
+use mesh::policy::CallerNeed;
 use mesh::service::Mode;
 use mesh::workload::{EgressMode, TunnelProtocol};
 use mesh::{PickContext, Service, Upstream, Workload};
@@ -20,7 +22,8 @@ use rand::SeedableRng as _;
 use rand::rngs::StdRng;
 use spiffe::SpiffeId;
 
-use super::{ExplainContext, Refusal, evaluate, no_policy, summarize};
+use super::{ExplainContext, Refusal, evaluate, judge, no_policy, summarize};
+use crate::proxy::judge::{Claims, InboundAttributes};
 use crate::route::{self, Route, RouteInput};
 
 pub(super) const NO_POLICIES_OUTSIDE: &str =
@@ -217,21 +220,14 @@ impl PathTracer<'_> {
 
     /// A plaintext hop to a workload. If the workload is in the mesh, its node enforces policy.
     fn plaintext_hop(&self, workload: &Arc<Workload>, to: SocketAddr) -> Hop {
-        let connection = mesh::Connection {
-            identity: None,
-            ..self.authenticated(to)
-        };
+        let attrs = InboundAttributes::new(self.source_ip(), None, to, Protocol::Tcp);
         Hop {
             server: Some(summarize(self.ctx, workload)),
             to: HopTarget::Endpoint,
-            verdict: if is_exempt(workload, connection.source_ip, to.port()) {
+            verdict: if is_exempt(workload, attrs.source_ip, to.port()) {
                 no_policy(NO_POLICIES_EXCLUDED)
             } else if workload.protocol_for(to.port()) == TunnelProtocol::Hbone {
-                evaluate(
-                    workload,
-                    &self.ctx.store.policies_for(workload),
-                    &connection,
-                )
+                judge(self.ctx, workload, &attrs).verdict
             } else {
                 no_policy(NO_POLICIES_OUTSIDE)
             },
@@ -299,8 +295,9 @@ impl PathTracer<'_> {
                 workload,
                 ..
             } => {
-                let connection = self.authenticated(SocketAddr::new(tunnel.ip(), authority.port()));
-                let policies = self.ctx.store.policies_for(&workload);
+                let to = SocketAddr::new(tunnel.ip(), authority.port());
+                let identity = Some(self.source.identity.clone());
+                let attrs = InboundAttributes::new(self.source_ip(), identity, to, Protocol::Tcp);
                 let hop = TunnelHop {
                     client: &self.source.identity,
                     server: &workload,
@@ -308,9 +305,9 @@ impl PathTracer<'_> {
                     authority: authority.to_string(),
                     expected: &expected,
                 };
-                let verdict = evaluate(&workload, &policies, &connection);
+                let verdict = judge(self.ctx, &workload, &attrs).verdict;
                 let hop = hop.explain(self.ctx, HopTarget::Endpoint, verdict);
-                hops.push(self.with_network_policies(hop, connection.destination));
+                hops.push(self.with_network_policies(hop, to));
             }
             Route::Waypoint {
                 tunnel,
@@ -422,23 +419,36 @@ impl PathTracer<'_> {
             show_host(&mut hop, &workload.hostname);
             return Ok(self.with_network_policies_via(waypoint, hop, to));
         }
-        // The waypoint names the original client only if a policy needs it, and only the pod's own waypoint is trusted.
-        let needs_caller = store.policies_need_caller(&workload, &waypoint.identity);
-        let peer = (&waypoint.identity, waypoint_ip);
-        let is_trusted = route::is_trusted_waypoint(store, &workload, self.ctx.network, peer);
-        let forwards_caller = needs_caller && is_trusted;
-        let connection = mesh::Connection {
-            source_ip: waypoint_ip,
-            identity: Some(&waypoint.identity),
-            caller: forwards_caller.then_some(&self.source.identity),
-            destination: to,
+        // The waypoint's own explanation covers its policies and the endpoint's request rules.
+        let checks = Checks {
+            ports: vec![CheckedPort {
+                service: service.map(|service| service.key()),
+                port: self.destination.port(),
+            }],
+            waypoint: (store.guards(&workload))
+                .find(|(_, guard)| guard.service == service.map(|service| service.key()))
+                .map(|(_, guard)| guard.waypoint.clone())
+                .unwrap_or_default(),
+            ..Checks::default()
         };
-        let mut policies = store.policies_for(&workload);
-        if is_trusted {
-            // The waypoint's own explanation covers them.
-            policies = policies.without_request_rules();
-        }
-        let verdict = evaluate(&workload, &policies, &connection);
+        let need = guard::caller_need(store, &workload, port, &waypoint.identity, &checks);
+        let attrs = InboundAttributes {
+            claims: Claims {
+                caller: (need >= CallerNeed::Identity).then(|| self.source.identity.clone()),
+                caller_address: (need >= CallerNeed::Address).then(|| self.source_ip()),
+                rules: store.policies_for(&workload).request_rules_digest(),
+                checks: Some(Arc::new(checks)),
+            },
+            ..InboundAttributes::new(
+                waypoint_ip,
+                Some(waypoint.identity.clone()),
+                to,
+                Protocol::Tcp,
+            )
+        };
+        let super::Inbound {
+            verdict, caller, ..
+        } = judge(self.ctx, &workload, &attrs);
         let expected = balance::server_identities(&workload, service.map(|service| &**service));
         let tunnel = SocketAddr::new(ip, capture::contract::INBOUND_HBONE_PORT);
         let hop = TunnelHop {
@@ -449,7 +459,7 @@ impl PathTracer<'_> {
             expected: &expected,
         };
         let mut hop = hop.explain(self.ctx, HopTarget::Endpoint, verdict);
-        hop.on_behalf_of = connection.caller.map(ToString::to_string);
+        hop.on_behalf_of = caller;
         show_host(&mut hop, &workload.hostname);
         Ok(self.with_network_policies(hop, to))
     }
@@ -466,7 +476,7 @@ fn show_host(hop: &mut Hop, host: &str) {
 }
 
 /// The workload's first address of the family of `peer`, or else its first.
-fn address_towards(workload: &Workload, peer: IpAddr) -> Option<IpAddr> {
+pub(super) fn address_towards(workload: &Workload, peer: IpAddr) -> Option<IpAddr> {
     let addresses = workload.addresses.iter().copied();
     addresses.min_by_key(|ip| ip.is_ipv4() != peer.is_ipv4())
 }
@@ -488,16 +498,21 @@ fn external_hop(to: SocketAddr) -> Hop {
 }
 
 /// An HBONE hop.
-struct TunnelHop<'a> {
-    client: &'a SpiffeId,
-    server: &'a Workload,
-    address: SocketAddr,
-    authority: String,
-    expected: &'a [SpiffeId],
+pub(super) struct TunnelHop<'a> {
+    pub client: &'a SpiffeId,
+    pub server: &'a Workload,
+    pub address: SocketAddr,
+    pub authority: String,
+    pub expected: &'a [SpiffeId],
 }
 
 impl TunnelHop<'_> {
-    fn explain(self, ctx: ExplainContext<'_>, to: HopTarget, verdict: PolicyVerdict) -> Hop {
+    pub(super) fn explain(
+        self,
+        ctx: ExplainContext<'_>,
+        to: HopTarget,
+        verdict: PolicyVerdict,
+    ) -> Hop {
         Hop {
             transport: Transport::Hbone,
             client_identity: Some(self.client.to_string()),

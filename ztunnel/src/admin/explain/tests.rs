@@ -68,6 +68,8 @@ fn policy(name: &str, action: Action, principal: Option<&str>) -> Policy {
         sources: mesh::policy::Sources::default(),
         at_waypoints: None,
         request_rules: None,
+        guard: None,
+        whole: None,
     }
 }
 

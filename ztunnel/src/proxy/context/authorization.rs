@@ -5,7 +5,7 @@ use std::sync::Arc;
 
 use admin_api::cause::Code;
 use admin_api::dry_run::ChangedConnections;
-use mesh::{AccessOutcome, Decision, DenyReason, PolicySet, Workload};
+use mesh::{AccessOutcome, Decision, DenyReason, Store, Workload};
 use proxy_core::dry_run::current_minute;
 use tokio::time::{Instant, sleep_until};
 use tracing::{debug, info};
@@ -13,26 +13,37 @@ use tracing::{debug, info};
 use super::PodContext;
 use crate::config::DecisionLog;
 use crate::failure::Failure;
-use crate::proxy::connections::{InboundAttributes, ReauthResult, TrackedConnection};
+use crate::proxy::connections::{ReauthResult, TrackedConnection};
 use crate::proxy::dry_run::{DryRunCandidates, DryRunReport, add_connections, change_between};
-use crate::proxy::open_routes;
-use crate::route;
+use crate::proxy::judge::{Arrival, Detour, InboundAttributes, Judgement, Next};
+use crate::route::required_keys::RequiredKeys;
 
+const DETOUR_VERDICT: &str = "sent through the waypoint, which checks its requests";
 const LEFT_MESH_VERDICT: &str = "allowed: the pod has left the mesh";
 
 impl PodContext {
     /// Authorizes a new connection. Waits a limited time for referenced policies that have not arrived, then denies. If
     /// the pod is leaving the mesh, denied plaintext also waits for the xDS update, which peers may have received
-    /// first.
-    pub(crate) async fn authorize(&self, attrs: &InboundAttributes) -> Result<Arc<str>, Failure> {
+    /// first. Returns the detour that it must take, if any.
+    pub(crate) async fn authorize(
+        &self,
+        attrs: &InboundAttributes,
+        tracked: &TrackedConnection,
+    ) -> Result<Option<Box<Detour>>, Failure> {
+        if self.shared.on_demand.is_some() {
+            Box::pin(self.fetch_parties(attrs)).await;
+        }
+
         let mut changes = self.shared.mesh.authorization_changes();
         let deadline = Instant::now() + self.shared.settings.config_wait.policy;
         loop {
             changes.borrow_and_update();
             if self.is_exempt(attrs) {
-                return Ok(LEFT_MESH_VERDICT.into());
+                tracked.admit(LEFT_MESH_VERDICT.into(), Next::Application);
+                return Ok(None);
             }
-            let (decision, dry_runs) = self.evaluate(attrs);
+
+            let (Judgement { decision, detour }, dry_runs) = self.evaluate(attrs);
             let may_change = match &decision {
                 Decision::Deny {
                     reason: DenyReason::Missing { .. },
@@ -47,7 +58,17 @@ impl PodContext {
                 }
                 continue;
             }
-            let text = verdict_text(&decision, attrs.identity.as_ref());
+            let next = detour.as_ref().map_or(Next::Application, |it| {
+                Next::Waypoint(Arc::clone(&it.checks))
+            });
+            let text = verdict_text(&decision, attrs.identity.as_ref(), &next);
+            if decision.is_allowed() {
+                tracked.admit(Arc::clone(&text), next);
+                // The check after that change may have seen the connection undecided.
+                if changes.has_changed().unwrap_or(false) {
+                    self.reauthorize_one(tracked);
+                }
+            }
             self.log_decision(attrs, &text);
             // Log once per connection, however often it was evaluated.
             for dry_run in &dry_runs {
@@ -56,15 +77,58 @@ impl PodContext {
             }
             self.record_recent(attrs, &decision);
             return match decision {
-                Decision::Allow { .. } => Ok(text),
+                Decision::Allow { .. } => Ok(detour),
                 Decision::Deny { reason } => Err(self.denial(reason, text)),
             };
         }
     }
 
+    /// Looks up the peer and the pod's waypoints, if a policy may depend on them. Without an answer, they count as unknown.
+    async fn fetch_parties(&self, attrs: &InboundAttributes) {
+        let (Some(on_demand), Ok(workload)) = (&self.shared.on_demand, self.workload()) else {
+            return;
+        };
+        let required = |store: &Store| self.parties(store, &workload, attrs);
+        let _unknown = on_demand.fetch(&self.shared.mesh, required).await;
+    }
+
+    fn parties(
+        &self,
+        store: &Store,
+        workload: &Workload,
+        attrs: &InboundAttributes,
+    ) -> RequiredKeys {
+        let mut keys = RequiredKeys::default();
+        let network = &self.shared.settings.network;
+        let policies = store.policies_for(workload);
+        let has_guards = store.guards(workload).next().is_some();
+        let is_plaintext = attrs.identity.is_none();
+        if has_guards
+            || attrs.claims.caller.is_some()
+            || policies.request_rules().next().is_some()
+            || is_plaintext && !policies.is_empty()
+        {
+            keys.add_waypoint_check(store, workload, attrs.source_ip, network);
+        }
+        if let Some(caller) = attrs
+            .claims
+            .caller_address
+            .filter(|_| attrs.claims.caller.is_none())
+        {
+            keys.add_address(store, network, caller);
+        }
+        keys
+    }
+
     /// Whether the current policies allow a connection. Waits for nothing, and records nothing.
     pub(crate) fn allows(&self, attrs: &InboundAttributes) -> bool {
-        self.evaluate(attrs).0.is_allowed()
+        self.evaluate(attrs).0.decision.is_allowed()
+    }
+
+    /// The same, and without a detour.
+    pub(crate) fn allows_directly(&self, attrs: &InboundAttributes) -> bool {
+        let (Judgement { decision, detour }, _) = self.evaluate(attrs);
+        decision.is_allowed() && detour.is_none()
     }
 
     /// Looks the policies up again, so that an allowed connection does not pay for the cause.
@@ -89,20 +153,27 @@ impl PodContext {
     }
 
     /// Returns the enforced decision and the results of dry-run policies.
-    fn evaluate(&self, attrs: &InboundAttributes) -> (Decision, Vec<mesh::DryRun>) {
+    fn evaluate(&self, attrs: &InboundAttributes) -> (Judgement, Vec<mesh::DryRun>) {
         let workload = match self.workload() {
             Ok(workload) => workload,
             // The workload was just removed or replaced, so its policies are unknown.
             Err(error) => {
                 let policy = format!("(all policies of {}: {error})", self.info).into();
                 let reason = DenyReason::Missing { policy };
-                return (Decision::Deny { reason }, Vec::new());
+                let judgement = Judgement {
+                    decision: Decision::Deny { reason },
+                    detour: None,
+                };
+                return (judgement, Vec::new());
             }
         };
-        let policies = self.shared.mesh.read().policies_for(&workload);
-        let connection = self.policy_input(attrs, &workload);
-        let dry_runs = policies.dry_run(&connection);
-        (self.decide(&policies, attrs, &workload), dry_runs)
+        let store = self.shared.mesh.read();
+        let policies = store.policies_for(&workload);
+        let arrival = Arrival::new(&store, &self.shared.settings.network, &workload, attrs);
+        (
+            arrival.judge(&policies),
+            policies.dry_run(&arrival.connection),
+        )
     }
 
     fn record_recent(&self, attrs: &InboundAttributes, decision: &Decision) {
@@ -146,73 +217,32 @@ impl PodContext {
             let with_candidate = policies.with_enforced(policy);
             let policy_report = report.add_pod(policy, evicted);
             for (attrs, count) in &recent {
-                let (connection, count) = (self.policy_input(attrs, &workload), *count);
-                let current = self.decide(&policies, attrs, &workload);
-                let proposed = self.decide(&with_candidate, attrs, &workload);
+                let store = self.shared.mesh.read();
+                let arrival = Arrival::new(&store, &self.shared.settings.network, &workload, attrs);
+                let (connection, count) = (arrival.connection, *count);
+                let current = arrival.judge(&policies).decision;
+                let proposed = arrival.judge(&with_candidate).decision;
                 let change = change_between(current.is_allowed(), proposed.is_allowed());
                 add_connections(policy_report, change, count, || ChangedConnections {
                     source: connection.identity.map(ToString::to_string),
-                    caller: connection.caller.map(ToString::to_string),
+                    caller: connection
+                        .caller
+                        .and_then(|it| it.identity)
+                        .map(ToString::to_string),
                     source_ip: attrs.source_ip,
                     pod: self.info.to_string(),
                     port: attrs.destination.port(),
                     count,
                     change,
-                    reason: verdict_text(&proposed, connection.identity).to_string(),
+                    reason: verdict_text(&proposed, connection.identity, &attrs.next).to_string(),
                 });
             }
         }
     }
 
-    /// Skips the request rules if the pod's waypoint enforces the same version of them.
-    fn decide(
-        &self,
-        policies: &PolicySet,
-        attrs: &InboundAttributes,
-        workload: &Workload,
-    ) -> Decision {
-        let connection = self.policy_input(attrs, workload);
-        if attrs.is_sent_to_waypoint
-            && let Some(others) =
-                open_routes::other_policies(policies.clone(), attrs.destination.port())
-        {
-            return mesh::authorize(&others, &connection);
-        }
-
-        if attrs.claimed_rules.is_some()
-            && attrs.claimed_rules == policies.request_rules_digest()
-            && connection
-                .identity
-                .is_some_and(|peer| self.is_waypoint_of(workload, peer, attrs))
-        {
-            return mesh::authorize(&policies.clone().without_request_rules(), &connection);
-        }
-        mesh::authorize(policies, &connection)
-    }
-
-    fn is_waypoint_of(
-        &self,
-        workload: &Workload,
-        peer: &spiffe::SpiffeId,
-        attrs: &InboundAttributes,
-    ) -> bool {
-        let network = &self.shared.settings.network;
-        let store = self.shared.mesh.read();
-        route::is_trusted_waypoint(&store, workload, network, (peer, attrs.source_ip))
-    }
-
-    /// Builds the input of policy evaluation from the current mesh state.
-    fn policy_input<'f>(
-        &self,
-        attrs: &'f InboundAttributes,
-        workload: &Workload,
-    ) -> mesh::Connection<'f> {
-        attrs.connection(|peer| self.is_waypoint_of(workload, peer, attrs))
-    }
-
     fn log_decision(&self, attrs: &InboundAttributes, decision: &str) {
         let identity = attrs.identity.as_ref().map(spiffe::SpiffeId::as_str);
-        let claimed = attrs.claimed_caller.as_ref().map(spiffe::SpiffeId::as_str);
+        let claimed = attrs.claims.caller.as_ref().map(spiffe::SpiffeId::as_str);
         let (src, dst) = (attrs.source_ip, attrs.destination);
         match self.shared.settings.decisions {
             DecisionLog::Info => info!(%src, %dst, identity, claimed, decision, "policy decision"),
@@ -232,29 +262,23 @@ impl PodContext {
         self.reauthorize_with(|authorize| self.connections.reauthorize(authorize))
     }
 
-    /// Applies this process's policies to an inbound connection that it resumes.
-    pub(crate) fn reauthorize_resumed(&self, tracked: &TrackedConnection) {
+    /// Applies the current policies to an inbound connection, such as one that this process resumes.
+    pub(crate) fn reauthorize_one(&self, tracked: &TrackedConnection) {
         let next_check = self.reauthorize_with(|authorize| tracked.reauthorize(authorize).into());
         if next_check.is_some() {
             self.shared.reauthorize.notify_one();
         }
     }
 
-    /// Whether the mesh state has what [`Self::reauthorize_resumed`] needs. If not, requests it where that is possible.
+    /// Whether the mesh state has what [`Self::reauthorize_one`] needs. If not, requests it where that is possible.
     pub(crate) fn can_reauthorize(&self, attrs: &InboundAttributes) -> bool {
         let Ok(workload) = self.workload() else {
             return false;
         };
         let shared = &self.shared;
-        let claims_waypoint = attrs.claimed_caller.is_some() || attrs.claimed_rules.is_some();
-        let Some(on_demand) = shared.on_demand.as_ref().filter(|_| claims_waypoint) else {
-            return true;
-        };
-        on_demand.prefetch(&shared.mesh, |store| {
-            let mut keys = route::required_keys::RequiredKeys::default();
-            keys.add_waypoint_check(store, &workload, attrs.source_ip, &shared.settings.network);
-            keys
-        })
+        let required = |store: &Store| self.parties(store, &workload, attrs);
+        let on_demand = shared.on_demand.as_ref();
+        on_demand.is_none_or(|on_demand| on_demand.prefetch(&shared.mesh, required))
     }
 
     /// `apply` runs the authorization on some connections and returns how many it stopped.
@@ -264,7 +288,9 @@ impl PodContext {
     ) -> Option<Instant> {
         // If the control plane briefly removes the workload, open connections continue; new ones are rejected.
         let workload = self.workload().ok()?;
-        let policies = self.shared.mesh.read().policies_for(&workload);
+        let exempt = self.is_leaving() && self.is_plaintext();
+        let store = self.shared.mesh.read();
+        let policies = store.policies_for(&workload);
         let missing_deadline = {
             let mut since = self.policy_missing_since.lock();
             if policies.missing.is_empty() {
@@ -275,14 +301,14 @@ impl PodContext {
             since.map(|since| since + self.shared.settings.config_wait.policy)
         };
         let now = Instant::now();
-        let exempt = self.is_leaving() && self.is_plaintext();
         let stopped = apply(&|attrs| {
             if exempt && attrs.identity.is_none() {
                 return ReauthResult::Keep(LEFT_MESH_VERDICT.into());
             }
-            let decision = self.decide(&policies, attrs, &workload);
+            let arrival = Arrival::new(&store, &self.shared.settings.network, &workload, attrs);
+            let decision = arrival.judge(&policies).decision;
             let waiting = missing_deadline.is_some_and(|until| now < until);
-            let verdict = verdict_text(&decision, attrs.identity.as_ref());
+            let verdict = verdict_text(&decision, attrs.identity.as_ref(), &attrs.next);
             match decision {
                 Decision::Deny {
                     reason: DenyReason::Missing { .. },
@@ -313,8 +339,9 @@ fn count_dry_run(dry_run: &mesh::DryRun) {
     .increment(1);
 }
 
-fn verdict_text(decision: &Decision, identity: Option<&spiffe::SpiffeId>) -> Arc<str> {
+fn verdict_text(decision: &Decision, identity: Option<&spiffe::SpiffeId>, next: &Next) -> Arc<str> {
     match decision {
+        Decision::Allow { .. } if matches!(next, Next::Waypoint(_)) => DETOUR_VERDICT.into(),
         Decision::Allow { rule: None } => "allowed: no ALLOW policy applies".into(),
         Decision::Allow { rule: Some(rule) } => format!("allowed by policy {rule}").into(),
         Decision::Deny { reason } => reason.for_client(identity).into(),

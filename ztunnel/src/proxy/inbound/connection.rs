@@ -17,6 +17,7 @@ use std::sync::Arc;
 use futures_util::TryFutureExt as _;
 use hbone::wire::{ConnectRequest, Payload};
 use http::StatusCode;
+use mesh::guard::Checks;
 use mesh::policy::RulesDigest;
 use mesh::{Service, Workload};
 use network_policy::Protocol;
@@ -32,10 +33,11 @@ use crate::config::{AppTunnel, Baggage};
 use crate::failure::Failure;
 use crate::limits::ConnectionPermit;
 use crate::proxy::connections::{
-    CONNECT_UDP, ConnectionView, InboundAttributes, RequestedDestination, TrackedConnection,
+    CONNECT_UDP, ConnectionView, RequestedDestination, TrackedConnection,
 };
 use crate::proxy::context::{ConnectTarget, PodContext};
-use crate::proxy::network_policies;
+use crate::proxy::judge::{Claims, Detour, InboundAttributes};
+use crate::proxy::{detour, network_policies};
 use crate::route::{self, ProxyHeaderInfo};
 use crate::telemetry::{
     ConnectionInfo, ConnectionLabels, ConnectionRecord, PeerLabels, Reporter, Security,
@@ -69,6 +71,8 @@ pub(crate) struct AuthorizedConnection {
     workload: Arc<Workload>,
     proxy_info: Option<ProxyHeaderInfo>,
     attrs: InboundAttributes,
+    worker: WorkerId,
+    detour: Option<Box<Detour>>,
     pub record: ConnectionRecord,
     pub tracked: TrackedConnection,
     pub permit: ConnectionPermit,
@@ -138,12 +142,18 @@ impl InboundContext {
             },
         );
         let attrs = InboundAttributes {
-            is_sent_to_waypoint: false,
-            source_ip: self.peer.ip(),
-            identity: Some(identity.clone()),
-            claimed_caller: request.caller.clone(),
-            claimed_rules: request.enforced.map(RulesDigest),
-            destination,
+            claims: Claims {
+                caller: request.caller.clone(),
+                caller_address: request.caller_address,
+                rules: request.enforced.map(RulesDigest),
+                checks: request.checks.as_deref().map(Checks::decode).map(Arc::new),
+            },
+            ..InboundAttributes::new(
+                self.peer.ip(),
+                Some(identity.clone()),
+                destination,
+                protocol,
+            )
         };
         let view = ConnectionView {
             src: self.peer,
@@ -163,18 +173,20 @@ impl InboundContext {
             destination,
             protocol,
         };
-        match inbound
+        let authorized = inbound
             .authorize(pod, &workload, &tracked)
-            .and_then(|()| pod.authorize(&attrs))
-            .await
-        {
-            Ok(verdict) => tracked.set_verdict(verdict),
+            .and_then(|()| pod.authorize(&attrs, &tracked));
+        let detour = match authorized.await {
+            Ok(detour) => detour,
             Err(denied) => {
                 record.close(Err(denied));
                 return Err(StatusCode::UNAUTHORIZED);
             }
-        }
+        };
+
         Ok(AuthorizedConnection {
+            worker: self.worker,
+            detour,
             peer: self.peer,
             workload,
             proxy_info,
@@ -200,9 +212,7 @@ impl InboundContext {
                 let authority = &request.authority;
                 let mut keys =
                     route::required_keys::inbound(store, &workload, local_ip, network, authority);
-                if request.caller.is_some() || request.enforced.is_some() {
-                    keys.add_waypoint_check(store, &workload, self.peer.ip(), network);
-                }
+                keys.add_waypoint_check(store, &workload, self.peer.ip(), network);
                 keys
             };
             let fetched = Box::pin(on_demand.fetch(&shared.mesh, required)).await;
@@ -275,7 +285,7 @@ impl AuthorizedConnection {
     /// Connects to the application, unless the client cancels first. Also returns the pod's workload.
     pub(crate) async fn connect(
         self,
-        pod: &PodContext,
+        pod: &Arc<PodContext>,
         cancelled: impl Future<Output = impl Display>,
     ) -> Result<(AppConnection, Arc<Workload>), StatusCode> {
         let connected = tokio::select! {
@@ -293,15 +303,19 @@ impl AuthorizedConnection {
                 Ok((app, self.workload))
             }
             Err(failure) => {
+                let status = detour::status_of(&failure);
                 self.record.close(Err(failure));
-                Err(StatusCode::SERVICE_UNAVAILABLE)
+                Err(status)
             }
         }
     }
 
     /// Opens the socket to the application and writes the PROXY protocol header if it expects one.
-    async fn connect_app(&self, pod: &PodContext) -> Result<TcpStream, Failure> {
+    async fn connect_app(&self, pod: &Arc<PodContext>) -> Result<TcpStream, Failure> {
         let to = self.attrs.destination;
+        if let Some(detour) = &self.detour {
+            return Box::pin(detour.connect(pod, self.worker, &self.workload, to)).await;
+        }
         let Some(proxy_info) = &self.proxy_info else {
             return pod.connect_to_app(to, self.peer.ip()).await;
         };

@@ -100,7 +100,7 @@ fn an_inbound_stream_keeps_what_policies_match_on() {
         identity.to_string(),
         "spiffe://cluster.local/ns/shop/sa/vault"
     );
-    assert_eq!(attributes.claimed_caller, None);
+    assert_eq!(attributes.claims.caller, None);
     assert_eq!(attributes.source_ip.to_string(), "10.77.2.10");
     assert_eq!(attributes.destination.to_string(), "10.77.1.13:9000");
 }

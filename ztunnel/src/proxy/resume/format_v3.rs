@@ -40,7 +40,7 @@ fn the_bridge_of_an_outer_tunnel_is_no_connection() {
 fn a_stream_keeps_the_rules_that_its_waypoint_has_enforced() {
     let stream = parse(FROM_WAYPOINT, 2).streams.remove(0).unwrap();
     assert_eq!(
-        stream.attrs.unwrap().claimed_rules.unwrap().0,
+        stream.attrs.unwrap().claims.rules.unwrap().0,
         16_402_209_185_248_968_180
     );
 }

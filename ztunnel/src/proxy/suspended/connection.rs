@@ -7,15 +7,16 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use mesh::Endpoint;
+use mesh::guard::Checks;
 use mesh::policy::RulesDigest;
 use prost::Message;
 use proxy_core::telemetry::{ServiceName, WorkloadLabels};
 use spiffe::SpiffeId;
 
 use crate::proxy::connections::{
-    ConnectionView, DOUBLE_HBONE, HBONE, InboundAttributes, RequestedDestination, SAME_NODE, TCP,
-    TrackedConnection,
+    ConnectionView, DOUBLE_HBONE, HBONE, RequestedDestination, SAME_NODE, TCP, TrackedConnection,
 };
+use crate::proxy::judge::{Claims, InboundAttributes, Next};
 use crate::proxy::network_policies::CheckedFlow;
 use crate::telemetry::{
     ConnectionInfo, ConnectionLabels, ConnectionRecord, PeerLabels, Reporter, Security,
@@ -129,6 +130,14 @@ struct InboundState {
     /// A claimed caller that is no service account.
     #[prost(string, optional, tag = 4)]
     claimed_machine: Option<String>,
+    #[prost(string, optional, tag = 5)]
+    claimed_address: Option<String>,
+    /// As in the tunnel's header.
+    #[prost(string, optional, tag = 6)]
+    claimed_checks: Option<String>,
+    /// Present if it is relayed to a waypoint, for these checks.
+    #[prost(string, optional, tag = 7)]
+    detour: Option<String>,
 }
 
 #[derive(Message)]
@@ -197,9 +206,15 @@ impl ConnectionState {
             authority: text(&record.info.authority),
             inbound: attrs.map(|attrs| InboundState {
                 identity: text(&attrs.identity),
-                claimed_caller: text(&attrs.claimed_caller.clone().filter(SpiffeId::is_account)),
-                claimed_machine: text(&attrs.claimed_caller.clone().filter(|id| !id.is_account())),
-                claimed_rules: attrs.claimed_rules.map(|digest| digest.0),
+                claimed_caller: text(&attrs.claims.caller.clone().filter(SpiffeId::is_account)),
+                claimed_machine: text(&attrs.claims.caller.clone().filter(|id| !id.is_account())),
+                claimed_rules: attrs.claims.rules.map(|digest| digest.0),
+                claimed_address: text(&attrs.claims.caller_address),
+                claimed_checks: attrs.claims.checks.map(|checks| checks.encode().into()),
+                detour: match attrs.next {
+                    Next::Waypoint(checks) => Some(checks.encode().into()),
+                    Next::Undecided | Next::Application => None,
+                },
             }),
             endpoint: endpoint.map(|endpoint| EndpointState {
                 workload: endpoint.workload.to_string(),
@@ -235,14 +250,24 @@ impl ConnectionState {
         let actual_dst = parse(&self.actual_destination, "actual destination")?;
         let attrs = match self.inbound {
             Some(inbound) => Some(InboundAttributes {
-                is_sent_to_waypoint: false,
                 source_ip: source.ip(),
                 identity: parse_optional(inbound.identity, "identity")?,
-                claimed_caller: (inbound.claimed_caller.or(inbound.claimed_machine))
-                    .map(|text| SpiffeId::parse_any(&text))
-                    .transpose()
-                    .map_err(|_| InvalidState::Field("claimed caller"))?,
-                claimed_rules: inbound.claimed_rules.map(RulesDigest),
+                claims: Claims {
+                    caller: (inbound.claimed_caller.or(inbound.claimed_machine))
+                        .map(|text| SpiffeId::parse_any(&text))
+                        .transpose()
+                        .map_err(|_| InvalidState::Field("claimed caller"))?,
+                    caller_address: parse_optional(inbound.claimed_address, "claimed address")?,
+                    rules: inbound.claimed_rules.map(RulesDigest),
+                    checks: inbound
+                        .claimed_checks
+                        .map(|text| Checks::decode(&text).into()),
+                },
+                protocol: network_policy::Protocol::Tcp,
+                next: match inbound.detour {
+                    Some(text) => Next::Waypoint(Checks::decode(&text).into()),
+                    None => Next::Application,
+                },
                 destination: actual_dst,
             }),
             None => None,

@@ -152,7 +152,8 @@ pub(super) async fn serve_plaintext(
             destination: first.destination,
             protocol: Protocol::Udp,
         };
-        client.admit(UDP).await
+        let admitted = client.admit(UDP).await?;
+        Some((admitted.record, admitted.tracked))
     };
     let admitted = entry.unless_evicted(Box::pin(admitting)).await;
 

@@ -21,9 +21,10 @@ use super::Origin;
 use super::flows::{Ends, Entry};
 use crate::failure::Failure;
 use crate::proxy::connections::{
-    CONNECT_UDP, ConnectionView, InboundAttributes, RequestedDestination, TrackedConnection, UDP,
+    CONNECT_UDP, ConnectionView, RequestedDestination, TrackedConnection, UDP,
 };
 use crate::proxy::context::PodContext;
+use crate::proxy::judge::InboundAttributes;
 use crate::proxy::network_policies::{CheckedFlow, Inbound, denied};
 use crate::proxy::outbound::{PodDialer, labels};
 use crate::route::RouteError;
@@ -173,17 +174,15 @@ impl<'a> OutboundFlow<'a> {
     fn reversed_client(&self) -> Option<InboundAttributes> {
         let Self { entry, route, .. } = self;
         let peer = route.endpoint.and(route.workload.as_deref());
-        entry
-            .is_reversed
-            .load(Ordering::Relaxed)
-            .then(|| InboundAttributes {
-                source_ip: entry.ends.remote.ip(),
-                identity: peer.map(|workload| workload.identity.clone()),
-                claimed_caller: None,
-                claimed_rules: None,
-                is_sent_to_waypoint: false,
-                destination: entry.ends.local,
-            })
+        entry.is_reversed.load(Ordering::Relaxed).then(|| {
+            let identity = peer.map(|workload| workload.identity.clone());
+            InboundAttributes::new(
+                entry.ends.remote.ip(),
+                identity,
+                entry.ends.local,
+                Protocol::Udp,
+            )
+        })
     }
 
     async fn authorize(&self, tracked: &TrackedConnection) -> Result<(), Failure> {
@@ -203,7 +202,7 @@ impl<'a> OutboundFlow<'a> {
                 protocol: Protocol::Udp,
             };
             inbound.authorize(pod, source, tracked).await?;
-            tracked.set_verdict(pod.authorize(&client).await?);
+            pod.authorize(&client, tracked).await?;
             return Ok(());
         }
 

@@ -46,6 +46,7 @@ async fn headers_arrive_and_the_response_describes_the_destination() {
     let request = ConnectRequest {
         payload: hbone::wire::Payload::Tcp,
         caller_address: None,
+        checks: None,
         authority: echo().await.into(),
         baggage: Some(Baggage {
             namespace: Some("test".into()),

@@ -92,6 +92,7 @@ fn history() -> RequestHistory {
                 destination_ips: &[],
                 destination_port: 80,
                 trust_domains: &[],
+                address_owner: None,
                 server_name: ServerName::Absent,
                 request,
             },
@@ -201,6 +202,7 @@ fn oversized_request_is_counted_as_missed() {
             destination_ips: &[],
             destination_port: 80,
             trust_domains: &[],
+            address_owner: None,
             server_name: ServerName::Absent,
             request: Some(RequestAttrs {
                 method: "GET",

@@ -9,13 +9,14 @@ use super::pattern::{Case, Cidr, Pattern};
 use super::{AccessContext, Action, RequestAttrs, ServerName};
 use crate::authz::jwt;
 use crate::validate;
-use crate::validate::path;
+use crate::validate::path::readings;
 
 #[derive(Debug)]
 pub(super) struct Condition {
     pub(super) attribute: Attribute,
     /// The attribute must match none of the values, or be absent.
     pub(super) negated: bool,
+    comparison: Comparison,
 }
 
 #[derive(Debug)]
@@ -38,7 +39,7 @@ pub(super) enum HttpAttribute {
     Method(Box<[Pattern]>),
     Path(Comparison, Box<[Pattern]>),
     /// The path with the query, as in `:path`.
-    Target(Box<[Pattern]>),
+    Target(Comparison, Box<[Pattern]>),
     Header(HeaderName, Comparison, Box<[Pattern]>),
     /// Issuer and subject.
     Principal(Box<[(Pattern, Pattern)]>),
@@ -51,7 +52,7 @@ pub(super) enum Comparison {
     /// A match admits the request: only the value as sent counts, and repeated headers are one list.
     Literal,
     /// A match denies the request, so equivalent forms match too: a host without its port or trailing dot, a
-    /// percent-decoded path, each line of a repeated header, and a header name with `_` for `-`.
+    /// path as other servers read it, each line of a repeated header, and a header name with `_` for `-`.
     Equivalents,
 }
 
@@ -130,7 +131,7 @@ impl Condition {
                 Attribute::Http(match name {
                     ":authority" => HttpAttribute::Header(http::header::HOST, comparison, texts()?),
                     ":method" => HttpAttribute::Method(texts()?),
-                    ":path" => HttpAttribute::Target(texts()?),
+                    ":path" => HttpAttribute::Target(comparison, texts()?),
                     _ => {
                         let invalid = |_| format!("{name:?} is not a valid header name");
                         HttpAttribute::Header(name.parse().map_err(invalid)?, comparison, texts()?)
@@ -162,12 +163,57 @@ impl Condition {
         Ok(Self {
             attribute,
             negated: condition.negated,
+            comparison,
         })
     }
 
     /// Whether it matches on an HTTP attribute.
     pub(super) fn uses_http(&self) -> bool {
         matches!(self.attribute, Attribute::Http(_))
+    }
+
+    /// Whether it lists identities, addresses or tokens.
+    pub(super) fn names_source(&self) -> bool {
+        let is_on_source = self.is_on_identity()
+            || matches!(
+                self.attribute,
+                Attribute::SourceIp(_)
+                    | Attribute::RemoteIp(..)
+                    | Attribute::Http(HttpAttribute::Principal(_) | HttpAttribute::Claim(..))
+            );
+        is_on_source && !self.negated
+    }
+
+    fn is_on_identity(&self) -> bool {
+        matches!(
+            self.attribute,
+            Attribute::Principal(_)
+                | Attribute::Namespace(_)
+                | Attribute::ServiceAccount(_)
+                | Attribute::TrustDomain(_)
+        )
+    }
+
+    pub(super) fn reads_header(&self) -> bool {
+        matches!(&self.attribute, Attribute::Http(HttpAttribute::Header(name, ..)) if *name != http::header::HOST)
+    }
+
+    /// Whether a match denies, and its values name the workload that has a plaintext client's address. `*` stands for any
+    /// authenticated identity.
+    fn names_address_owner(&self, access: &AccessContext<'_>) -> bool {
+        let (Attribute::Principal(patterns)
+        | Attribute::Namespace(patterns)
+        | Attribute::ServiceAccount(patterns)) = &self.attribute
+        else {
+            return false;
+        };
+        let as_owner = AccessContext {
+            identity: access.address_owner,
+            ..*access
+        };
+        self.comparison == Comparison::Equivalents
+            && !patterns.iter().any(|it| matches!(it, Pattern::Present))
+            && self.attribute.matches(&as_owner)
     }
 
     /// Whether it matches on the SNI.
@@ -191,7 +237,10 @@ impl Condition {
                 ServerName::Absent => false,
                 ServerName::Named(name) => self.lists_server_name(name),
             },
-            attribute => attribute.matches(access),
+            attribute => {
+                attribute.matches(access)
+                    || access.address_owner.is_some() && self.names_address_owner(access)
+            }
         };
         matched != self.negated
     }
@@ -264,7 +313,7 @@ impl HttpAttribute {
         match self {
             Self::Host(..) | Self::Method(_) | Self::Path(..) => false,
             Self::Header(name, ..) => *name != http::header::HOST,
-            Self::Target(_) | Self::Principal(_) | Self::Claim(..) => true,
+            Self::Target(..) | Self::Principal(_) | Self::Claim(..) => true,
         }
     }
 
@@ -277,18 +326,15 @@ impl HttpAttribute {
                 })
             }
             Self::Method(patterns) => matches_any(patterns, request.method),
-            Self::Path(comparison, patterns) => {
-                // Whether unreserved characters and slashes are decoded is the normalization mode's choice.
-                let is_reserved = |byte| !path::is_unreserved(byte) && !path::is_slash(byte);
-                matches_any(patterns, request.path)
-                    || *comparison == Comparison::Equivalents
-                        && request.path.contains('%')
-                        && matches_any(patterns, &path::decode(request.path, is_reserved))
+            Self::Path(comparison, patterns) => path_matches(request.path, *comparison, |path| {
+                matches_any(patterns, path)
+            }),
+            Self::Target(comparison, patterns) => {
+                path_matches(request.path, *comparison, |path| match request.query {
+                    Some(query) => matches_any(patterns, &format!("{path}?{query}")),
+                    None => matches_any(patterns, path),
+                })
             }
-            Self::Target(patterns) => match request.query {
-                Some(query) => matches_any(patterns, &format!("{}?{query}", request.path)),
-                None => matches_any(patterns, request.path),
-            },
             Self::Header(name, comparison, patterns) => {
                 header_matches(request, name, *comparison, |value| {
                     matches_any(patterns, value)
@@ -316,6 +362,19 @@ impl HttpAttribute {
 fn matches_any(patterns: &[Pattern], text: &str) -> bool {
     let mut patterns = patterns.iter();
     patterns.any(|pattern| pattern.matches(text, Case::Sensitive))
+}
+
+fn path_matches(sent: &str, comparison: Comparison, matches: impl Fn(&str) -> bool) -> bool {
+    match comparison {
+        // A path must not pass for one directory, and lead some server out of it.
+        Comparison::Literal => {
+            let mut readings = readings(sent).into_iter();
+            matches(sent) && readings.all(|other| !other.is_resolved || matches(&other.path))
+        }
+        Comparison::Equivalents => {
+            matches(sent) || readings(sent).iter().any(|other| matches(&other.path))
+        }
+    }
 }
 
 fn host_matches(authority: &str, comparison: Comparison, matches: impl Fn(&str) -> bool) -> bool {

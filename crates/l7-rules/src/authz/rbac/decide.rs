@@ -102,6 +102,15 @@ pub fn verdict<'p>(
     }
 }
 
+/// Whether an enforced ALLOW rule that names its source matches. The endpoint's policies then count the waypoint in the
+/// client's favour.
+pub fn vouches<'p>(policies: impl Iterator<Item = &'p Policy>, access: &AccessContext<'_>) -> bool {
+    policies
+        .filter(|policy| policy.action == Action::Allow && !policy.dry_run)
+        .flat_map(|policy| &policy.rules)
+        .any(|rule| rule.names_source && rule.matches(Action::Allow, access))
+}
+
 fn first_match<'p>(
     policies: impl Iterator<Item = &'p Policy>,
     action: Action,

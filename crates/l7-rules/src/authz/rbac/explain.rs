@@ -246,7 +246,7 @@ fn of_request(attribute: &HttpAttribute, request: &RequestAttrs<'_>) -> (String,
         HttpAttribute::Host(..) => ("hosts".into(), request.authority.into()),
         HttpAttribute::Method(_) => ("methods".into(), request.method.into()),
         HttpAttribute::Path(..) => ("paths".into(), request.path.into()),
-        HttpAttribute::Target(_) => (
+        HttpAttribute::Target(..) => (
             "request.headers[:path]".into(),
             "the path with its query".into(),
         ),

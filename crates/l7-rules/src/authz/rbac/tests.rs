@@ -60,6 +60,7 @@ impl TestAccess {
             destination_ips: &[self.destination.0],
             destination_port: self.destination.1,
             trust_domains: &domains,
+            address_owner: None,
             server_name: self.server_name,
             request: self.is_request.then_some(RequestAttrs {
                 method: self.method,

@@ -61,7 +61,7 @@ fn string_matches(value: &StringMatch, text: &str) -> bool {
     }
 }
 
-fn eval_match(m: &Match, c: &Connection<'_>) -> Truth {
+fn eval_match(m: &Match, action: Action, c: &Connection<'_>) -> Truth {
     let fields_used = [
         m.namespaces.parsed.len() + m.namespaces.unparsable.len(),
         m.not_namespaces.parsed.len() + m.not_namespaces.unparsable.len(),
@@ -99,15 +99,29 @@ fn eval_match(m: &Match, c: &Connection<'_>) -> Truth {
             field(&m.service_accounts, &m.not_service_accounts, is_account),
         ]
     };
-    let mut identities = vec![eval_identity(c.identity)];
-    if c.caller.is_some() {
-        identities.push(eval_identity(c.caller));
+    let all = |id, polarity: usize| eval_identity(id).iter().map(|field| field[polarity]).min();
+    let caller = c.caller.map_or(c.identity, |caller| caller.identity);
+    let (mut included, mut not_excluded) = (all(caller, 0), all(caller, 1));
+    if let (Some(reported), Some(waypoint)) = (c.caller, c.identity) {
+        let is_named = |principals: &Values<StringMatch>,
+                        accounts: &Values<ServiceAccountMatch>| {
+            let spiffe = |text: &str| format!("spiffe://{text}") == waypoint.as_str();
+            let is_account = |v: &ServiceAccountMatch| {
+                let end = format!("/ns/{}/sa/{}", v.namespace, v.service_account);
+                waypoint.as_str().ends_with(&end)
+            };
+            let mut principals = principals.parsed.iter();
+            principals.any(|v| matches!(v, StringMatch::Exact(text) if spiffe(text)))
+                || accounts.parsed.iter().any(is_account)
+        };
+        let vouches_in = |admitting| reported.is_vouched && action == admitting;
+        if vouches_in(Action::Allow) || is_named(&m.principals, &m.service_accounts) {
+            included = included.max(all(c.identity, 0));
+        }
+        if vouches_in(Action::Deny) || is_named(&m.not_principals, &m.not_service_accounts) {
+            not_excluded = not_excluded.min(all(c.identity, 1));
+        }
     }
-    let all = |fields: &[[Truth; 2]; 3], polarity: usize| {
-        fields.iter().map(|field| field[polarity]).min()
-    };
-    let included = identities.iter().filter_map(|fields| all(fields, 0)).max();
-    let not_excluded = identities.iter().filter_map(|fields| all(fields, 1)).min();
     let source = |range: &ipnet::IpNet| range.contains(&c.source_ip);
     let destination = |range: &ipnet::IpNet| range.contains(&c.destination.ip());
     let port = |port: &u16| *port == c.destination.port();
@@ -125,8 +139,13 @@ fn eval_match(m: &Match, c: &Connection<'_>) -> Truth {
     .unwrap_or(No)
 }
 
-fn rule(rule: &Rule, c: &Connection<'_>) -> Truth {
-    let clause = |clause: &Clause| match clause.matches.iter().map(|m| eval_match(m, c)).max() {
+fn rule(rule: &Rule, action: Action, c: &Connection<'_>) -> Truth {
+    let clause = |clause: &Clause| match clause
+        .matches
+        .iter()
+        .map(|m| eval_match(m, action, c))
+        .max()
+    {
         Some(truth) => truth,
         None => Yes,
     };
@@ -140,8 +159,8 @@ fn has_unparsable(rule: &Rule) -> bool {
 /// The indices of the policy's matching rules.
 fn matching_rules(policy: &Policy, c: &Connection<'_>) -> Vec<usize> {
     let is_match = |r: &Rule| match policy.action {
-        Action::Deny => rule(r, c) != No,
-        Action::Allow => !has_unparsable(r) && rule(r, c) == Yes,
+        Action::Deny => rule(r, policy.action, c) != No,
+        Action::Allow => !has_unparsable(r) && rule(r, policy.action, c) == Yes,
     };
     let rules = policy.rules.iter().enumerate();
     rules
@@ -378,6 +397,7 @@ proptest! {
         policies in prop::collection::vec(arb_policy(), 0..4),
         identity in arb_identity(),
         caller in arb_identity(),
+        is_vouched in any_bool(),
         source_ip in arb_address(),
         destination in arb_address(),
         port in 80u16..83,
@@ -391,7 +411,8 @@ proptest! {
         let connection = Connection {
             source_ip,
             identity: identity.as_ref(),
-            caller: caller.as_ref().filter(|_| identity.is_some()),
+            caller: (identity.is_some() && caller.is_some())
+                .then(|| Caller { identity: caller.as_ref(), is_vouched, ..Caller::default() }),
             destination: SocketAddr::new(destination, port),
         };
         let unmapped = Connection {

@@ -1,16 +1,17 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The path from an ingress gateway to the pods of a Service: the pods may refuse the gateway, or it may skip their waypoint.
+//! The path from an ingress gateway to the pods of a Service: the Service or its pods may refuse the gateway, and it may skip
+//! the Service's routes.
 
 use std::collections::{BTreeMap, BTreeSet};
 
 use kinds::{Kind, ObjectKey};
 use proto::security::{Action, Authorization};
-use proto::waypoint::PolicyAction;
+use spiffe::SpiffeId;
 
+use super::rules::authentications_at_gateway;
 use super::{Findings, add_finding};
 use crate::finding::Code;
-use crate::index::ingress::policies::selecting_gateway;
-use crate::index::policy::authorization::{for_ztunnels, policies_for};
+use crate::index::policy::authorization::for_ztunnels;
 use crate::index::policy::bypass::required_waypoints;
 use crate::index::policy::targets::policy_namespaces;
 use crate::index::routes::route::find_route;
@@ -18,10 +19,13 @@ use crate::index::routes::virtual_service::virtual_services_for;
 use crate::index::state::State;
 use crate::index::workloads::binding::{parent_service, waypoint_of};
 use crate::index::workloads::network_policy::accepts_hbone;
+use crate::input::istio::authorization_policy::Policy;
 use crate::input::istio::authorization_policy::callers::{Certainty, Client, certainty};
+use crate::input::istio::authorization_policy::named::Value;
+use crate::input::istio::request_authentication::JwtRule;
 use crate::input::istio::target_refs::TargetKey;
 use crate::input::kubernetes::pod::Pod;
-use crate::input::kubernetes::service::Service;
+use crate::input::kubernetes::service::{Service, ServicePort};
 use crate::input::route::{ParentKey, Reference};
 use crate::input::waypoint::IngressUse;
 use crate::object::{NamespacedName, Problem, selects};
@@ -37,21 +41,21 @@ pub(super) fn check(state: &State, findings: &mut Findings) {
             .or(state.workloads.namespaces.get(&name.namespace).ingress);
         for (gateway, ports) in routed_ports(state, name, &host) {
             let waypoint = waypoint_of(state, name, service);
-            if waypoint.is_some() && ingress == Some(IngressUse::Waypoint) {
-                break;
-            }
-
-            let path = DirectPath {
+            let is_direct = waypoint.is_none() || ingress != Some(IngressUse::Waypoint);
+            let path = IngressPath {
                 state,
                 gateway,
                 name,
                 service,
+                waypoint: waypoint.as_ref(),
                 ports,
             };
-            if let Some((object, problem)) = path.refusal() {
+            let refusal = (path.refusal_of_pods().filter(|_| is_direct))
+                .or_else(|| path.refusal_of_service())
+                .or_else(|| path.removed_token());
+            if let Some((object, problem)) = refusal {
                 add_finding(findings, Code::GatewayRefused, object, problem);
-            } else if let (Some(waypoint), None) = (waypoint, ingress) {
-                path.skipped_policies(&waypoint, findings);
+            } else if waypoint.is_some() && ingress.is_none() {
                 path.skipped_routes(&host, findings);
             }
         }
@@ -81,16 +85,43 @@ fn routed_ports<'s>(
     all
 }
 
-struct DirectPath<'s> {
+struct IngressPath<'s> {
     state: &'s State,
     gateway: &'s NamespacedName,
     name: &'s NamespacedName,
     service: &'s Service,
+    waypoint: Option<&'s NamespacedName>,
     /// Empty if the routes name none.
     ports: BTreeSet<u16>,
 }
 
-impl DirectPath<'_> {
+impl IngressPath<'_> {
+    /// The gateway's identity, and what its refusal means.
+    fn client(&self) -> Option<(SpiffeId, String)> {
+        let Self {
+            state,
+            gateway,
+            name,
+            ..
+        } = *self;
+        let pod = state.ingress.workloads.pods_of(gateway).next()?;
+        let principal = format!(
+            "{}/ns/{}/sa/{}",
+            state.mesh().trust_domain.as_str(),
+            gateway.namespace,
+            state.workloads.pods.get(pod)?.service_account
+        );
+        Some((
+            format!("spiffe://{principal}").parse().ok()?,
+            format!("the ingress gateway {gateway} ({principal}), so its routes to {name} fail"),
+        ))
+    }
+
+    fn routed_ports(&self) -> impl Iterator<Item = &ServicePort> {
+        let all = self.service.ports.iter();
+        all.filter(|entry| self.ports.is_empty() || self.ports.contains(&entry.port))
+    }
+
     /// One mesh pod of each workload.
     fn pods(&self) -> Vec<(&NamespacedName, &Pod)> {
         if self.service.selector.is_empty() {
@@ -129,27 +160,14 @@ impl DirectPath<'_> {
     }
 
     /// The object that makes a workload refuse the gateway on all routed ports.
-    fn refusal(&self) -> Option<(ObjectKey, Problem)> {
+    fn refusal_of_pods(&self) -> Option<(ObjectKey, Problem)> {
         let Self {
             state,
             gateway,
             name,
-            service,
             ..
         } = *self;
-        let account = &state
-            .workloads
-            .pods
-            .get(state.ingress.workloads.pods_of(gateway).next()?)?
-            .service_account;
-        let principal = format!(
-            "{}/ns/{}/sa/{account}",
-            state.mesh().trust_domain.as_str(),
-            gateway.namespace
-        );
-        let identity = format!("spiffe://{principal}").parse().ok()?;
-        let effect =
-            format!("the ingress gateway {gateway} ({principal}), so its routes to {name} fail");
+        let (identity, effect) = self.client()?;
 
         self.pods().into_iter().find_map(|(pod_name, pod)| {
             let workload = &pod.workload_name;
@@ -177,11 +195,7 @@ impl DirectPath<'_> {
             }
 
             let policies = self.policies_of(pod);
-            let routed = service
-                .ports
-                .iter()
-                .filter(|entry| self.ports.is_empty() || self.ports.contains(&entry.port));
-            let refusing = routed.map(|entry| {
+            let refusing = self.routed_ports().map(|entry| {
                 refusing_policy(
                     &policies,
                     Client {
@@ -201,66 +215,85 @@ impl DirectPath<'_> {
         })
     }
 
-    fn skipped_policies(&self, waypoint: &NamespacedName, findings: &mut Findings) {
+    /// The policies with which the Service guards its ports.
+    fn policies_of_service(&self) -> Vec<(&NamespacedName, &Policy)> {
+        let mut targets = vec![TargetKey::Service(self.name.clone())];
+        if let Some(waypoint) = self.waypoint {
+            let found = self.state.workloads.gateways.get(waypoint);
+            targets.extend(found.map(|found| TargetKey::GatewayClass(found.class.clone())));
+            targets.push(TargetKey::Gateway(waypoint.clone()));
+        }
+        let all = &self.state.policy.authorizations;
+        let names = targets.iter().flat_map(|target| all.by_target.get(target));
+        let names = BTreeSet::from_iter(names).into_iter();
+        names
+            .filter_map(|name| Some((name, all.get(name)?)))
+            .collect()
+    }
+
+    /// The policy of the Service that refuses the gateway on all routed ports, whatever its requests.
+    fn refusal_of_service(&self) -> Option<(ObjectKey, Problem)> {
+        let (identity, effect) = self.client()?;
+        let policies = self.policies_of_service().into_iter();
+        let policies =
+            Vec::from_iter(policies.filter_map(|(name, it)| Some((name, it.at_best.clone()?))));
+        let refusing = self.routed_ports().map(|entry| {
+            let client = Client {
+                identity: &identity,
+                port: entry.port,
+            };
+            refusing_policy(&policies, client)
+        });
+        let policy = *refusing.collect::<Option<Vec<_>>>()?.first()?;
+        Some((
+            policy.key(Kind::AuthorizationPolicy),
+            Problem::new("spec.rules", format!("it refuses {effect}")),
+        ))
+    }
+
+    /// The gateway's RequestAuthentication that removes a token which the Service needs.
+    fn removed_token(&self) -> Option<(ObjectKey, Problem)> {
         let Self {
             state,
             gateway,
             name,
             ..
         } = *self;
-        let at_gateway = policies_for(state, &TargetKey::Gateway(gateway.clone()));
-        // Where outside clients have rules of their own, the waypoint's ALLOW policies are for the mesh alone.
-        let has_own_rules = !at_gateway.is_empty()
-            || selecting_gateway(state, &state.policy.authorizations.gateway_scopes, gateway)
-                .next()
-                .is_some()
-            || self
-                .pods()
-                .iter()
-                .flat_map(|(_, pod)| self.policies_of(pod))
-                .any(|(_, policy)| policy.action() == Action::Allow);
-
-        let mut targets = vec![
-            TargetKey::Service(name.clone()),
-            TargetKey::Gateway(waypoint.clone()),
-        ];
-        targets.extend(
-            state
-                .workloads
-                .gateways
-                .get(waypoint)
-                .map(|found| TargetKey::GatewayClass(found.class.clone())),
-        );
-        let all = &state.policy.authorizations;
-        for policy_name in
-            BTreeSet::from_iter(targets.iter().flat_map(|target| all.by_target.get(target)))
-        {
-            let Some(policy) = all
-                .get(policy_name)
-                .and_then(|policy| policy.for_waypoints.as_ref())
-            else {
-                continue;
-            };
-            let is_repeated = at_gateway
-                .iter()
-                .any(|other| other.action == policy.action && other.rules == policy.rules);
-            let restricts = match policy.action() {
-                PolicyAction::Allow => !has_own_rules,
-                PolicyAction::Audit => false,
-                _ => !is_repeated,
-            };
-            if restricts && !policy.dry_run {
-                let reason = format!(
-                    "does not apply to outside clients: the ingress gateway {gateway} routes to {name} without its waypoint"
-                );
-                add_finding(
-                    findings,
-                    Code::WaypointSkipped,
-                    policy_name.key(Kind::AuthorizationPolicy),
-                    Problem::new("spec.targetRefs", reason),
-                );
-            }
+        let own = TargetKey::Service(name.clone());
+        let mut of_service = Vec::from_iter(state.policy.authentications.targeting(&own));
+        for waypoint in self.waypoint.iter() {
+            of_service.extend(authentications_at_gateway(state, waypoint));
         }
+        let reads_token = |(_, policy): &(_, &Policy)| {
+            let mut values = policy.named.iter();
+            policy.at_best.is_some() && values.any(|it| matches!(it.value, Value::Token { .. }))
+        };
+        if !of_service.iter().any(|it| it.requires_token)
+            && !self.policies_of_service().iter().any(reads_token)
+        {
+            return None;
+        }
+
+        let at_gateway = authentications_at_gateway(state, gateway);
+        let mut rules = at_gateway.iter().flat_map(|it| &it.rules);
+        let removing = &rules
+            .find(|JwtRule { message: rule, .. }| {
+                let mut needed = of_service.iter().flat_map(|it| &it.rules);
+                !rule.forward
+                    && rule.cookies.is_empty()
+                    && rule.params.is_empty()
+                    && needed.any(|other| other.message.issuer == rule.issuer)
+            })?
+            .message;
+        let (namespace, object) = removing.of.split_once('/')?;
+        let reason = format!(
+            "the ingress gateway {gateway} removes the token of {:?}, which the policies of its backend {name} need: set forwardOriginalToken",
+            removing.issuer
+        );
+        Some((
+            NamespacedName::new(namespace, object).key(Kind::RequestAuthentication),
+            Problem::new("spec.jwtRules", reason),
+        ))
     }
 
     fn skipped_routes(&self, host: &str, findings: &mut Findings) {

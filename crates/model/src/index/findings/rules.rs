@@ -301,6 +301,13 @@ impl<'s> Checker<'s> {
 
 /// The issuers whose tokens a waypoint or an ingress gateway verifies for all its traffic.
 pub(super) fn issuers_at_gateway<'s>(state: &'s State, gateway: &NamespacedName) -> Vec<&'s str> {
+    issuers_of(authentications_at_gateway(state, gateway).into_iter())
+}
+
+pub(super) fn authentications_at_gateway<'s>(
+    state: &'s State,
+    gateway: &NamespacedName,
+) -> Vec<&'s Authentication> {
     let all = &state.policy.authentications;
     let class = state
         .workloads
@@ -312,13 +319,12 @@ pub(super) fn issuers_at_gateway<'s>(state: &'s State, gateway: &NamespacedName)
         .chain([TargetKey::Gateway(gateway.clone())])
         .flat_map(|target| all.targeting(&target));
 
-    let mut issuers = issuers_of(targeting);
+    let mut found = Vec::from_iter(targeting);
     if state.ingress.workloads.contains(gateway) {
-        issuers.extend(issuers_of(
-            selecting_gateway(state, &all.gateway_scopes, gateway).filter_map(|name| all.get(name)),
-        ));
+        let selecting = selecting_gateway(state, &all.gateway_scopes, gateway);
+        found.extend(selecting.filter_map(|name| all.get(name)));
     }
-    issuers
+    found
 }
 
 fn issuers_of<'s>(all: impl Iterator<Item = &'s Authentication>) -> Vec<&'s str> {

@@ -57,6 +57,23 @@ pub(crate) fn plugins_at_waypoint(
     )
 }
 
+/// The ports of each plugin of a target that fails closed at waypoints. An empty list stands for all ports.
+pub(crate) fn fail_closed_ports<'s>(state: &'s State, target: &TargetKey) -> Vec<&'s [u16]> {
+    let member = state.remote.shared.member_target(target);
+    let mut all: Vec<&[u16]> = Vec::new();
+    for key in member.iter().chain([target]) {
+        let Ok(plugins) = state.plugins.objects.targeting(key) else {
+            return vec![&[]];
+        };
+        for (_, plugin) in plugins {
+            if plugin.fail_strategy != wire::FailStrategy::FailOpen {
+                all.extend(plugin.ports.as_deref());
+            }
+        }
+    }
+    all
+}
+
 /// The plugins of a whole waypoint or ingress gateway.
 pub(crate) fn plugins_for_all_traffic(state: &State, gateway: &NamespacedName) -> PluginChain {
     if !state.ingress.workloads.contains(gateway) {

@@ -11,7 +11,9 @@ use proto::waypoint as wire;
 
 use super::budget::{admit_groups, admit_rules};
 use super::callers::is_peer_only;
+use super::guards::whole_policy;
 use super::peer_authentication::mtls_policy_name;
+use super::proxy_settings::trust_domains;
 use super::request_authentication::closing_policies;
 use super::targets::{gateways_of_target, policy_namespaces, resolve_targets};
 use crate::index::budget::Charges;
@@ -272,6 +274,9 @@ impl Derivation for PolicyResource {
                 .resources
                 .push(Resource::authorization(name, &authorization));
         }
+        derived
+            .resources
+            .extend(whole_policy(state, name, policy, &mut derived.charges));
         Some(derived)
     }
 }
@@ -284,6 +289,9 @@ pub(crate) fn ignores_http_only_deny(state: &State) -> bool {
 pub(crate) fn for_ztunnels(state: &State, policy: &Policy) -> Option<Authorization> {
     let mut message = policy.authorization.clone()?;
     message.peer_only = is_peer_only(state);
+    if let Some(guard) = &mut message.guard {
+        guard.trust_domains = trust_domains(state);
+    }
     if let Some(istio) = &policy.istio_rules
         && ignores_http_only_deny(state)
     {

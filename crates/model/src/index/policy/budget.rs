@@ -47,6 +47,20 @@ pub(super) fn admit_groups<'g>(
     }
 }
 
+/// Whether every proxy may hold the whole policy, for guards.
+pub(super) fn admit_whole(
+    state: &State,
+    name: &NamespacedName,
+    policy: &Policy,
+    encoded: &[u8],
+    charges: &mut Charges,
+) -> bool {
+    let place =
+        "to the ztunnels of the pods that it guards, so that their calls all need a waypoint";
+    let item = item(name, policy.created, place).after_object();
+    charges.admit(state, item, encoded.len() * DECODED_FACTOR)
+}
+
 /// Replaces rules that do not fit: an ALLOW then allows nothing, and a DENY denies everything.
 pub(super) fn admit_rules(
     state: &State,

@@ -49,8 +49,6 @@ impl Derivation for ProxySettings {
         let plugins = plugins_for_all_traffic(state, name);
 
         let config = state.mesh_config();
-        let mut trust_domains = vec![state.mesh().trust_domain.as_str().to_owned()];
-        trust_domains.extend_from_slice(&config.trust_domain_aliases);
         let mut message = wire::Waypoint {
             namespace: name.namespace.to_string(),
             name: name.name.to_string(),
@@ -59,7 +57,7 @@ impl Derivation for ProxySettings {
             trusted_hops: config.trusted_hops,
             trusted_gateways: gateway
                 .map_or_else(Vec::new, |gateway| gateway.trusted_gateways.clone()),
-            trust_domains,
+            trust_domains: trust_domains(state),
             authorizers: authorizers(state, &name.namespace),
             rate_limit_servers: rate_limit_servers(state, &name.namespace),
             explain: gateway.is_some_and(|gateway| gateway.explain_policies),
@@ -98,6 +96,13 @@ impl Derivation for ProxySettings {
         }
         Some(derived)
     }
+}
+
+/// The mesh's trust domain and its aliases.
+pub(super) fn trust_domains(state: &State) -> Vec<String> {
+    let mut all = vec![state.mesh().trust_domain.as_str().to_owned()];
+    all.extend_from_slice(&state.mesh_config().trust_domain_aliases);
+    all
 }
 
 /// The ext_authz providers, as the proxies of a namespace call them.

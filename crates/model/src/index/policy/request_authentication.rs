@@ -329,6 +329,12 @@ impl<'s> JwtRules<'s> {
         self.0.push(authentication);
     }
 
+    /// Whether a request without a token is refused, also because a resource is invalid.
+    pub(crate) fn require_token(&self) -> bool {
+        let mut all = self.0.iter();
+        all.any(|one| one.requires_token || one.deny_policy.is_some())
+    }
+
     /// The size of [`Self::to_proto`].
     pub(crate) fn bytes(&self, state: &State) -> usize {
         let authentications = &state.policy.authentications;

@@ -21,6 +21,7 @@ use crate::index::linkerd;
 use crate::index::linkerd::workload::linkerd_of_pod;
 use crate::index::policy::authorization::policy_names;
 use crate::index::policy::bypass::required_waypoints;
+use crate::index::policy::guards::guard_names;
 use crate::index::policy::peer_authentication::mode_source;
 use crate::index::remote::derive::add_shared_names;
 use crate::index::state::{Change, Component, State};
@@ -263,6 +264,14 @@ fn build_workload(
         None => bind_workload(state, &WaypointChoice::parse(&pod.labels), name),
     };
 
+    let proxy_role = match own_gateway {
+        _ if pod.runs_gateway => wire::ProxyRole::GatewayProxy,
+        Some(own) if own.gateway.class == wellknown::WAYPOINT_CLASS && pod.is_waypoint() => {
+            wire::ProxyRole::WaypointProxy
+        }
+        Some(_) => wire::ProxyRole::GatewayProxy,
+        None => wire::ProxyRole::NoProxy,
+    };
     let mut shared = SharedPolicies::default();
     let mut memberships = BTreeMap::new();
     let mut udp_services = BTreeMap::new();
@@ -283,6 +292,12 @@ fn build_workload(
             policies.push(bypass::name(state.root_namespace(), waypoints).to_string());
         }
         policies.extend(shared.linkerd.names(&name.namespace));
+        if proxy_role == wire::ProxyRole::NoProxy {
+            policies.extend(guard_names(
+                state,
+                services.iter().map(|backed| backed.name),
+            ));
+        }
 
         // A pod without an address can only be a client. A Service and a ServiceEntry of one namespace never own the
         // same host, so the keys are unique.
@@ -313,6 +328,7 @@ fn build_workload(
     };
     let mut message = with_network_gateway(state, workload::pod(state.mesh(), input));
     message.udp_services = udp_services;
+    message.set_proxy_role(proxy_role);
     message.linkerd = linkerd_of_pod(state, name, pod);
 
     if state.is_multi_cluster() {

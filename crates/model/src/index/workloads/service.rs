@@ -17,6 +17,7 @@ use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{AddressIndex, Derivation, SelectorIndex, Table, Work};
 use crate::index::findings::{Findings, add_finding, unmatched_selector};
 use crate::index::linkerd::workload::with_opaque_ports;
+use crate::index::policy::guards::ServiceGuard;
 use crate::index::remote::derive::add_remote_members;
 use crate::index::routes::clusters::cluster_resources;
 use crate::index::routes::waypoint::{WaypointService, waypoint_resources};
@@ -115,6 +116,7 @@ impl Services {
             .set(name, after.as_ref().map(|service| &service.selector), work);
         self.objects.set(name, after, work);
         work.ensure(ServiceResources(name.clone()));
+        work.ensure(ServiceGuard(name.clone()));
     }
 }
 

@@ -18,6 +18,7 @@ use crate::index::linkerd::policy::{count_pod_policies, entry_policies};
 use crate::index::linkerd::workload::complete_external;
 use crate::index::policy::authorization::policy_names;
 use crate::index::policy::bypass::required_waypoints;
+use crate::index::policy::guards::guard_names;
 use crate::index::state::{Change, Component, State};
 use crate::input::istio::workload_entry::{self, MachineStatus, WorkloadEntry};
 use crate::input::kubernetes::pod::Tunnel;
@@ -266,6 +267,7 @@ fn build_workload(
     let endpoint = &entry.endpoint;
     let labels = &endpoint.labels;
 
+    let is_gateway = instance_of(state, labels, name).is_some();
     let mut services = Vec::new();
     let policies = match admission {
         Admission::Refused => vec![size::denial_name(&object_key(name)).to_string()],
@@ -283,6 +285,10 @@ fn build_workload(
                 policies.push(bypass::name(state.root_namespace(), &waypoints).to_string());
             }
             policies.extend(entry_policies(state, name, entry).names(&name.namespace));
+            if !is_gateway {
+                let backed = state.workloads.services.selecting(&name.namespace, labels);
+                policies.extend(guard_names(state, backed.map(|(name, _)| name)));
+            }
             policies
         }
     };
@@ -301,6 +307,9 @@ fn build_workload(
             .and_then(|gateway| gateway.application_tunnel()),
     };
     let mut message = with_network_gateway(state, workload::endpoint(state.mesh(), input));
+    if is_gateway {
+        message.set_proxy_role(wire::ProxyRole::GatewayProxy);
+    }
     if let Some(external) = &entry.external {
         complete_external(state, external, &mut message);
     }

@@ -11,8 +11,8 @@
 //! | an invalid value in a negative list (`notIpBlocks`) | the rule is dropped | that value excludes nothing |
 //!
 //! So a DENY rule with only HTTP attributes denies every connection in its scope, as a sidecar does for non-HTTP
-//! traffic. The policy's status condition reports this. The whole rule goes along for waypoints, whose requests are then
-//! exempt. [`fail_closed`] handles errors that affect the whole policy.
+//! traffic. The policy's status condition reports this. Each rule with HTTP attributes goes along whole for the pod's waypoint,
+//! which then decides on its requests. A CUSTOM policy becomes a guard. [`fail_closed`] handles errors that affect the whole policy.
 
 pub(crate) mod callers;
 pub(crate) mod cidr_groups;
@@ -36,7 +36,9 @@ use crate::input::istio::selector::{WorkloadScope, parse_scope};
 use crate::input::istio::target_refs::{
     Target, TargetRefs, parse_targets, target_warnings, targets_may_be_lost,
 };
-use crate::object::{Parsed, Problem, annotation, created, namespace_of, parse_bool};
+use crate::object::{
+    NamespacedName, Parsed, Problem, annotation, created, namespace_of, parse_bool,
+};
 use crate::wellknown;
 
 /// A translated AuthorizationPolicy.
@@ -56,6 +58,8 @@ pub struct Policy {
     pub targets: Vec<Target>,
     /// The message for waypoints.
     pub for_waypoints: Option<wp::Policy>,
+    /// For an enforced ALLOW or DENY policy with targets: what it means for a caller whose requests suit it.
+    pub(crate) at_best: Option<wire::Authorization>,
     /// The message for the gateways in `scope`.
     pub(crate) for_gateways: Option<wp::Policy>,
     /// Why waypoints enforce it more strictly than written.
@@ -176,6 +180,7 @@ fn translate_intact(
         acceptance: Acceptance::NotForZtunnel,
         targets: Vec::new(),
         for_waypoints: None,
+        at_best: None,
         for_gateways: None,
         stricter: None,
         invalid: None,
@@ -203,6 +208,20 @@ fn translate_intact(
         });
         let stricter = stricter.into_iter().chain(warnings);
         value.stricter = stricter.reduce(|first, second| format!("{first}; {second}"));
+        // Each action is compiled to be strict, so the other one's rules are lenient.
+        let actions = match message.action() {
+            wp::PolicyAction::Allow => Some((wire::Action::Allow, wire::Action::Deny)),
+            wp::PolicyAction::Deny => Some((wire::Action::Deny, wire::Action::Allow)),
+            _ => None,
+        };
+        value.at_best =
+            actions
+                .filter(|_| !message.dry_run)
+                .map(|(action, other)| wire::Authorization {
+                    action: action.into(),
+                    rules: compile(&spec.rules, other, namespace).rules,
+                    ..wire::Authorization::default()
+                });
         value.for_waypoints = Some(message);
         problems.extend(invalid_values);
         return Parsed { value, problems };
@@ -211,9 +230,39 @@ fn translate_intact(
     let (message, invalid_values) = waypoint::policy(policy);
     value.for_gateways = Some(message);
     value.stricter = (!invalid_values.is_empty()).then(|| summary(&invalid_values));
+    let name = NamespacedName::new(
+        namespace,
+        policy.metadata.name.as_deref().unwrap_or_default(),
+    );
+    let scoped = wire::Authorization {
+        name: name.name.to_string(),
+        namespace: namespace.to_owned(),
+        scope: match &value.scope {
+            WorkloadScope::Selected(_) => wire::Scope::WorkloadSelector,
+            WorkloadScope::All if namespace == root_namespace => wire::Scope::Global,
+            WorkloadScope::All => wire::Scope::Namespace,
+        }
+        .into(),
+        ..wire::Authorization::default()
+    };
     if let Some(action @ (kinds::Action::Audit | kinds::Action::Custom)) = &spec.action {
         let reason = format!("{NOT_AT_ZTUNNEL} the {action} action");
-        value.acceptance = Acceptance::Rejected(reason);
+        if *action == kinds::Action::Audit
+            || is_true(annotation(&policy.metadata, wellknown::DRY_RUN))
+        {
+            value.acceptance = Acceptance::Rejected(reason);
+            return Parsed { value, problems };
+        }
+
+        value.acceptance = Acceptance::Stricter(format!("{reason}: {CUSTOM_AT_WAYPOINTS}"));
+        value.authorization = Some(wire::Authorization {
+            action: wire::Action::Deny.into(),
+            guard: Some(wire::Guard {
+                policies: vec![whole_name(&name).to_string()],
+                ..wire::Guard::default()
+            }),
+            ..scoped
+        });
         return Parsed { value, problems };
     }
     let action = match &spec.action {
@@ -224,7 +273,7 @@ fn translate_intact(
     value.acceptance = acceptance(action, &compiled, warnings);
     let whole = value.for_gateways.as_ref();
     let request_rules = whole.and_then(|whole| compiled.request_rules(whole, |_| true));
-    if request_rules.is_some() {
+    if request_rules.is_some() && action == wire::Action::Deny {
         value.istio_rules = Some(IstioRules {
             request_rules: whole
                 .and_then(|whole| compiled.request_rules(whole, |rule| !requires_token(rule))),
@@ -233,21 +282,19 @@ fn translate_intact(
     }
     value.authorization = Some(wire::Authorization {
         request_rules,
-        name: policy.metadata.name.clone().unwrap_or_default(),
-        namespace: namespace.to_owned(),
-        scope: match &value.scope {
-            WorkloadScope::Selected(_) => wire::Scope::WorkloadSelector,
-            WorkloadScope::All if namespace == root_namespace => wire::Scope::Global,
-            WorkloadScope::All => wire::Scope::Namespace,
-        }
-        .into(),
         action: action.into(),
         rules: compiled.rules,
         dry_run: is_true(annotation(&policy.metadata, wellknown::DRY_RUN)),
-        ..wire::Authorization::default()
+        ..scoped
     });
     problems.extend(compiled.problems);
     Parsed { value, problems }
+}
+
+/// The name of the resource that carries a policy for guards.
+pub(crate) fn whole_name(policy: &NamespacedName) -> NamespacedName {
+    let name = format!("{}{}", proto::WHOLE_POLICY_PREFIX, policy.name);
+    NamespacedName::new(policy.namespace.clone(), name)
 }
 
 fn is_true(text: Option<&str>) -> bool {
@@ -257,13 +304,17 @@ fn is_true(text: Option<&str>) -> bool {
 /// Begins the status message about what only a waypoint can enforce.
 pub(crate) const NOT_AT_ZTUNNEL: &str = "ztunnel does not support";
 
+const CUSTOM_AT_WAYPOINTS: &str =
+    "a pod's waypoint enforces it; without one, ztunnel denies whatever its rules may match";
 const DENY_AT_WAYPOINTS: &str = "a pod's waypoint enforces the rules that use them; for other connections they deny whatever their other \
                                  conditions match, unless the mesh sets httpOnlyDeny: IGNORE";
 
 fn acceptance(action: wire::Action, compiled: &Compiled, warnings: Option<String>) -> Acceptance {
     let unsupported = &compiled.unsupported;
     let effect = match action {
-        wire::Action::Allow => "rules that use them allow nothing",
+        wire::Action::Allow => {
+            "a pod's waypoint enforces the rules that use them; without one they allow nothing"
+        }
         wire::Action::Deny => DENY_AT_WAYPOINTS,
     };
     let mut reasons = Vec::new();
@@ -296,7 +347,7 @@ struct Compiled {
     rules: Vec<wire::Rule>,
     /// As [`IstioRules::rules`].
     istio_rules: Vec<wire::Rule>,
-    /// The valid DENY rules with unsupported attributes: their positions in the spec, and in `rules`.
+    /// The valid rules with unsupported attributes: their positions in the spec, and in `rules`.
     request_indexes: BTreeMap<u32, Range<u32>>,
     unsupported: Vec<String>,
     problems: Vec<Problem>,
@@ -362,12 +413,16 @@ fn compile(rules: &[kinds::Rule], action: wire::Action, namespace: &str) -> Comp
                     ..problem.clone()
                 }));
         }
+        let is_for_waypoints = !is_complete && entries().all(|entry| entry.problems.is_empty());
         if !is_complete && action != wire::Action::Deny {
+            if is_for_waypoints {
+                compiled.request_indexes.insert(position as u32, 0..0);
+            }
             continue;
         }
 
         let first = compiled.rules.len();
-        if !is_complete && entries().all(|entry| entry.problems.is_empty()) {
+        if is_for_waypoints {
             // As in an ALLOW rule, an entry without conditions stays, and never matches.
             compiled
                 .istio_rules

@@ -91,9 +91,14 @@ fn adjust(message: &str, value: &mut Value) {
             set_default("scope", json!("GLOBAL"));
             set_default("action", json!("ALLOW"));
             set_default("rules", json!([]));
-            let inbound = DESCRIPTORS.get_message_by_name("culvert.inbound.InboundPolicy");
-            if let Some((inbound, encoded)) = inbound.zip(value.get_mut("atWaypoints")) {
-                *encoded = render(inbound, &bytes(encoded)).unwrap_or_default();
+            for (key, message) in [
+                ("atWaypoints", "culvert.inbound.InboundPolicy"),
+                ("wholePolicy", "culvert.waypoint.Policy"),
+            ] {
+                let message = DESCRIPTORS.get_message_by_name(message);
+                if let Some((message, encoded)) = message.zip(value.get_mut(key)) {
+                    *encoded = render(message, &bytes(encoded)).unwrap_or_default();
+                }
             }
         }
         "waypoint.Policy" => {

@@ -28,12 +28,6 @@ fn of_service(state: &State, policy: &Policy, name: &NamespacedName) -> Option<F
         );
         return Some(Code::UnresolvedReference.at(FIELD, reason));
     };
-    if service.is_headless {
-        let reason = format!(
-            "the Service {name} is headless, so its clients connect to pods and skip this policy: select the pods, or give it a cluster IP"
-        );
-        return Some(Code::Unprotected.at(FIELD, reason));
-    }
     without_http(policy, name, &service.ports)
 }
 

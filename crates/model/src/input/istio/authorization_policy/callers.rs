@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! What a policy decides for a proxy as its client, and whether that depends on the node's ztunnel behind a waypoint.
 //!
-//! Istio's ztunnel sees only the waypoint as the source. Culvert's also sees the caller that the waypoint reports: a source
-//! condition holds if either of them meets it, and an exclusion applies to both.
+//! Istio's ztunnel sees only the waypoint as the source. Culvert's sees the caller that the waypoint reports, and the waypoint
+//! only where a condition names it exactly.
 
 use proto::security::string_match::MatchType;
 use proto::security::{Authorization, Match, ServiceAccountMatch, StringMatch};
@@ -26,24 +26,26 @@ pub(crate) fn depends_on_caller(policy: &Authorization, waypoint: &SpiffeId) -> 
 enum Effect {
     Always,
     ByCaller,
-    /// Never, or by address or port.
+    /// Never, or by the destination's address or port.
     Otherwise,
 }
 
 fn effect(matcher: &Match, waypoint: &SpiffeId) -> Effect {
     let [included, excluded] = listed(matcher, waypoint);
-    let addresses = [
-        &matcher.source_ips,
-        &matcher.not_source_ips,
-        &matcher.destination_ips,
-        &matcher.not_destination_ips,
-    ];
+    let is_named = |principals: &[StringMatch], in_accounts: Option<bool>| {
+        let exact = Some(MatchType::Exact(waypoint.principal().to_owned()));
+        in_accounts == Some(true) || principals.iter().any(|it| it.match_type == exact)
+    };
+    let is_included =
+        is_named(&matcher.principals, included[2]) && !included.contains(&Some(false));
+    let has_addresses = !matcher.source_ips.is_empty() || !matcher.not_source_ips.is_empty();
+    let addresses = [&matcher.destination_ips, &matcher.not_destination_ips];
     let ports = [&matcher.destination_ports, &matcher.not_destination_ports];
-    if excluded.contains(&Some(true)) {
+    if is_named(&matcher.not_principals, excluded[2]) {
         Effect::Otherwise
-    } else if included.contains(&Some(false)) || excluded.contains(&Some(false)) {
+    } else if has_addresses || excluded != [None; 3] || !is_included && included != [None; 3] {
         Effect::ByCaller
-    } else if included.contains(&Some(true))
+    } else if is_included
         && addresses.iter().all(|list| list.is_empty())
         && ports.iter().all(|list| list.is_empty())
     {
@@ -179,10 +181,10 @@ mod tests {
                 json!([{"principals": [client]}, {"principals": [wp]}]),
                 false,
             ),
-            (json!([{"principals": ["*"]}]), false),
-            (json!([{"namespaces": ["sh*"]}]), false),
+            (json!([{"principals": ["*"]}]), true),
+            (json!([{"namespaces": ["sh*"]}]), true),
             (json!([{"notPrincipals": [wp]}]), false),
-            (json!([{"ipBlocks": ["10.0.0.0/8"]}]), false),
+            (json!([{"ipBlocks": ["10.0.0.0/8"]}]), true),
         ] {
             let from = sources.as_array().unwrap().iter();
             let from: Vec<_> = from.map(|source| json!({"source": source})).collect();
