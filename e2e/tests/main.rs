@@ -2,6 +2,7 @@
 //! The lab's test suites, as one program. `scripts/test` starts a process for each suite, so that its labs stop when
 //! it ends. The suites that only `.ci/full` runs are programs of their own, listed in `Cargo.toml`.
 
+mod access;
 mod applications;
 mod architecture;
 mod capture;
