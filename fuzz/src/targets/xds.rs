@@ -64,7 +64,10 @@ fn check_lookups(store: &Store) {
             let connection = Connection {
                 source_ip: source.ip(),
                 identity,
-                caller,
+                caller: caller.map(|caller| mesh::Caller {
+                    identity: Some(caller),
+                    ..mesh::Caller::default()
+                }),
                 destination: source,
             };
             let decision = authorize(&policies, &connection);

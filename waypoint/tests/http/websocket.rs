@@ -280,11 +280,15 @@ async fn a_running_response_ends_when_a_policy_denies_its_request() {
 
     const EVENTS: &str = "HTTP/1.1 200 OK\r\ntransfer-encoding: chunked\r\n\r\n5\r\nhello\r\n";
     let mut env = TestEnv::new().await;
-    let vip = env.add_service("app", &[application(EVENTS).await]);
+    let listener = TcpListener::bind(("127.0.0.2", 0)).await.unwrap();
+    let vip = env.add_service("app", &[listener.local_addr().unwrap()]);
     env.serve("app", Protocol::Http1, vec![]);
     let mut stream = env.connect(vip).await;
     let request = b"GET /events HTTP/1.1\r\nhost: app.shop\r\n\r\n";
     stream.write_all(request).await.unwrap();
+    let (mut server, _) = with_timeout(listener.accept()).await.unwrap();
+    read_until("\r\n\r\n", &mut server).await;
+    server.write_all(EVENTS.as_bytes()).await.unwrap();
     read_until("hello\r\n", &mut stream).await;
 
     let deny = proto::waypoint::PolicyAction::Deny;

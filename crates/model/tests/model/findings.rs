@@ -202,14 +202,14 @@ fn a_peer_authentication_must_name_the_pods_port() {
 }
 
 #[test]
-fn a_policy_that_targets_a_headless_service_is_reported() {
+fn a_policy_may_target_a_headless_service() {
     let service = "{apiVersion: v1, kind: Service, metadata: {name: db}, spec: {clusterIP: None, selector: {app: api}, ports: [{name: http, port: 8000}]}}";
     assert_eq!(
         codes(
             service,
             "targetRefs: [{group: '', kind: Service, name: db}]"
         ),
-        [Code::Unprotected]
+        []
     );
 }
 
