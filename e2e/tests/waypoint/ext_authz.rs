@@ -9,8 +9,10 @@ use e2e::handle::{HANG_TIMEOUT, eventually, every_attempt};
 use e2e::topology::Node;
 use e2e::workloads::traffic::{Outcome, Report};
 
-use crate::waypoint::fixture::{MESH_CONFIG, lab, wait_for_removal, wait_for_sync, waypoint_entry};
-use crate::waypoint::routes::{http_get, responding_pod, setup_routes};
+use crate::waypoint::fixture::{
+    MESH_CONFIG, deploy_server, lab, wait_for_removal, wait_for_sync, waypoint_entry,
+};
+use crate::waypoint::routes::{http_get, responding_pod};
 
 /// The provider responds with 403 to paths under `/status/403`, and with 200 otherwise.
 const MANIFEST: &str = r#"
@@ -41,7 +43,7 @@ apiVersion: v1
 kind: Service
 metadata: {name: asked-for, namespace: guarded, labels: {istio.io/use-waypoint: wp}}
 spec:
-  selector: {app: old}
+  selector: {app: checked}
   clusterIP: 10.96.0.87
   clusterIPs: [10.96.0.87]
   ports: [{name: http, port: 80, targetPort: 8080}]
@@ -62,7 +64,7 @@ fn get(path: &str) -> anyhow::Result<Report> {
     http_get(PROTECTED, path, None)
 }
 
-/// How many requests for `path` a pod has received. The query bypasses the waypoint.
+/// How many requests for `path` a pod has received. The query passes as a probe.
 fn request_count(name: &str, path: &str) -> String {
     let target = lab().v4(&format!("guarded/{name}"), 8080).unwrap();
     let (target, path) = (target.to_string(), format!("/asked{path}"));
@@ -81,8 +83,8 @@ fn expect_denied(path: &str) -> anyhow::Result<()> {
 #[test]
 fn ext_authz_allows_and_denies_and_fails_closed() {
     static APPLIED: OnceLock<()> = OnceLock::new();
-    setup_routes();
     APPLIED.get_or_init(|| {
+        deploy_server("checked");
         lab().apply(&[MESH_CONFIG, MANIFEST].join("---\n")).unwrap();
         lab().wait_ready("guarded/judge").unwrap();
         wait_for_sync();
@@ -94,16 +96,16 @@ fn ext_authz_allows_and_denies_and_fails_closed() {
         .unwrap();
     });
     let report = get("/judged").unwrap();
-    assert_eq!(responding_pod(&report), "old", "{report:?}");
+    assert_eq!(responding_pod(&report), "checked", "{report:?}");
     assert_eq!(request_count("judge", "/judged"), "1");
-    assert_eq!(request_count("old", "/judged"), "1");
+    assert_eq!(request_count("checked", "/judged"), "1");
 
     let attempts = every_attempt(|| expect_denied("/status/403/judged")).unwrap();
     assert_eq!(
         request_count("judge", "/status/403/judged"),
         attempts.len().to_string()
     );
-    assert_eq!(request_count("old", "/status/403/judged"), "0");
+    assert_eq!(request_count("checked", "/status/403/judged"), "0");
     let entry = waypoint_entry("the denial", |entry| entry.is("path", "/status/403/judged"));
     assert!(entry.is("response_flags", "UAEX"), "{entry}");
     assert!(entry.to_string().contains("judge"), "{entry}");
@@ -118,5 +120,5 @@ fn ext_authz_allows_and_denies_and_fails_closed() {
     assert!(entry.error().unwrap().contains("judge"), "{entry}");
     // A path that the policy excludes needs no check.
     let report = get("/unasked").unwrap();
-    assert_eq!(responding_pod(&report), "old", "{report:?}");
+    assert_eq!(responding_pod(&report), "checked", "{report:?}");
 }

@@ -189,6 +189,29 @@ pub(crate) fn wait_for_known(pods: &[impl AsRef<str>]) {
     wait_for_sync();
 }
 
+/// Starts a server with the label `app: NAME`. A Service with a policy needs one of its own, because it guards its pods.
+pub(crate) fn deploy_server(name: &str) {
+    let manifest = format!(
+        "apiVersion: v1
+kind: Pod
+metadata: {{name: {name}, namespace: guarded, labels: {{app: {name}}}}}
+spec:
+  nodeName: node-b
+  serviceAccountName: server
+  terminationGracePeriodSeconds: 1
+  containers:
+  - name: app
+    image: culvert/app
+    env: [{{name: POD_NAME, valueFrom: {{fieldRef: {{fieldPath: metadata.name}}}}}}]
+    readinessProbe: {{httpGet: {{path: /healthz, port: 8080}}}}
+"
+    );
+    lab().apply(&manifest).unwrap();
+    let pod = format!("guarded/{name}");
+    lab().wait_ready(&pod).unwrap();
+    wait_for_known(&[pod]);
+}
+
 /// Waits until a deleted pod has ended, and the waypoint and both ztunnels know it.
 pub(crate) fn wait_for_removal(pod: &str) {
     eventually(&format!("{pod} is gone"), HANG_TIMEOUT, || {

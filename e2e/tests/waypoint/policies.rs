@@ -9,16 +9,16 @@ use e2e::handle::{every_attempt, waypoints};
 use e2e::workloads::traffic::{Outcome, Report};
 
 use crate::waypoint::fixture::{
-    CLIENT_ID, lab, wait_for_sync, waypoint_dump, waypoint_entry, waypoint_metrics,
+    CLIENT_ID, deploy_server, lab, wait_for_sync, waypoint_dump, waypoint_entry, waypoint_metrics,
 };
 
-/// Two services for one server: the policies of one must not apply to the other.
+/// Two services for one server: the policies of one also guard the port against calls to the other.
 const MANIFEST: &str = r#"
 apiVersion: v1
 kind: Service
 metadata: {name: judged, namespace: guarded, labels: {istio.io/use-waypoint: wp}}
 spec:
-  selector: {app: server}
+  selector: {app: judged}
   clusterIP: 10.96.0.76
   clusterIPs: [10.96.0.76]
   ports:
@@ -29,7 +29,7 @@ apiVersion: v1
 kind: Service
 metadata: {name: unjudged, namespace: guarded, labels: {istio.io/use-waypoint: wp}}
 spec:
-  selector: {app: server}
+  selector: {app: judged}
   clusterIP: 10.96.0.77
   clusterIPs: [10.96.0.77]
   ports: [{name: http, port: 80, targetPort: 8080}]
@@ -70,6 +70,7 @@ fn setup_policies() {
     static APPLIED: OnceLock<()> = OnceLock::new();
     let lab = lab();
     APPLIED.get_or_init(|| {
+        deploy_server("judged");
         lab.apply(MANIFEST).unwrap();
         wait_for_sync();
     });
@@ -151,9 +152,13 @@ fn requests_are_authorized_by_method_path_principal_header_and_host() {
     {
         assert_eq!(report.outcome, Outcome::Reset, "{report:?}");
     }
-    // The policies do not apply to another service of the same server.
-    let other = lab().traffic("shop/stranger", &["get", "10.96.0.77:80", "/open/secret"]);
-    assert!(other.unwrap().is_done());
+    // The policies also apply to another service of the same server.
+    let other = |path| {
+        let get = ["get", "10.96.0.77:80", path, "--header", "x-pass: sesame"];
+        lab().traffic("shop/stranger", &get).unwrap()
+    };
+    assert!(other("/any").is_done());
+    assert_eq!(status(&other("/open/secret")), "status 403");
 }
 
 #[test]

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! A DENY policy with a selector and HTTP conditions: the pod's waypoint enforces it, and ztunnel denies all else.
+//! A DENY policy with a selector and HTTP conditions: the pod's waypoint enforces it, also for direct calls.
 
 use anyhow::ensure;
 use e2e::handle::{HANG_TIMEOUT, eventually, every_attempt};
@@ -125,7 +125,8 @@ fn only_the_requests_that_the_waypoint_has_checked_reach_the_pod() -> anyhow::Re
     assert_eq!(rerouted.outcome, denied);
 
     let pod = lab.v4("guarded/paths", 8080)?.to_string();
-    lab.require_denied("shop/client", &["get", &pod, "/"])?;
+    let direct = |path| anyhow::Ok(lab.traffic("shop/client", &["get", &pod, path])?.outcome);
+    assert_eq!([direct("/")?, direct("/admin")?], [Outcome::Done, denied]);
     lab.require_denied("shop/client", &["echo", "10.96.3.1:9000"])?;
     Ok(())
 }

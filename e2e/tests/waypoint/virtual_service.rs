@@ -24,7 +24,7 @@ apiVersion: v1
 kind: Service
 metadata: {name: plugged, namespace: guarded, labels: {istio.io/use-waypoint: wp}}
 spec:
-  selector: {app: new}
+  selector: {app: plugged}
   clusterIP: 10.96.0.75
   clusterIPs: [10.96.0.75]
   ports: [{name: http, port: 80, targetPort: 8080}]
