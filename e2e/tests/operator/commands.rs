@@ -199,7 +199,7 @@ fn explain_has_no_verdict_on_the_tls_of_a_backend() -> Result<()> {
     lab().apply(
         "---
 {apiVersion: v1, kind: Service, metadata: {name: tls, namespace: shop, labels: {istio.io/use-waypoint: waypoint}},
- spec: {selector: {app: fixed}, ports: [{name: http, port: 80, targetPort: 8080}]}}
+ spec: {selector: {app: fixed}, ports: [{name: http, port: 80, targetPort: 8443}]}}
 ---
 {apiVersion: networking.istio.io/v1, kind: DestinationRule, metadata: {name: tls, namespace: shop}, spec: {host: tls, trafficPolicy: {tls: {mode: SIMPLE}}}}",
     )?;
@@ -495,7 +495,7 @@ fn a_file_is_analyzed_with_the_objects_of_the_cluster() -> Result<()> {
     let file = tempfile::NamedTempFile::new()?;
     for (port, code, part) in [(80, 0, "Findings: 0."), (8080, 1, "PortNeverMatches")] {
         let spec = format!(
-            "{{targetRefs: [{{group: '', kind: Service, name: fixed}}], action: DENY, rules: [{{to: [{{operation: {{ports: ['{port}']}}}}]}}]}}"
+            "{{targetRefs: [{{group: '', kind: Service, name: fixed}}], action: DENY, rules: [{{to: [{{operation: {{ports: ['{port}'], paths: [/new]}}}}]}}]}}"
         );
         std::fs::write(
             &file,

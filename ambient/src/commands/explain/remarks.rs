@@ -71,12 +71,14 @@ impl Call<'_> {
             .filter(move |object| object.kind() == kind)
     }
 
-    fn passes(&self, target: &HopTarget) -> bool {
+    /// A waypoint after the endpoint is a detour, which applies only policies.
+    fn is_routed_by_waypoint(&self) -> bool {
         self.path
             .steps
             .iter()
             .flat_map(|step| &step.hop)
-            .any(|hop| hop.to == *target)
+            .take_while(|hop| hop.to != HopTarget::Endpoint)
+            .any(|hop| hop.to == HopTarget::Waypoint)
     }
 
     fn header(&self, name: &str) -> Option<&str> {

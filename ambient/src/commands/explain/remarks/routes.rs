@@ -1,7 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Remarks on HTTPRoutes, GRPCRoutes and VirtualServices.
 
-use admin_api::ztunnel::HopTarget;
 use kinds::Document;
 use serde::Deserialize;
 use serde::de::IgnoredAny;
@@ -61,7 +60,7 @@ pub(super) fn on_used_route(call: &Call<'_>, object: &Document, spec: &Spec) -> 
         .and_then(|route| route.rule);
 
     let mut remarks = Vec::new();
-    if call.touched.has_ingress && !call.passes(&HopTarget::Waypoint) && spec.hosts.is_empty() {
+    if call.touched.has_ingress && !call.is_routed_by_waypoint() && spec.hosts.is_empty() {
         remarks.push("it has no hostnames, so it serves every host of its listeners".to_owned());
     }
     for (index, rule) in spec
@@ -149,7 +148,7 @@ pub(super) fn on_unused_route(call: &Call<'_>, object: &Document, spec: &Spec) -
         .steps
         .iter()
         .flat_map(|step| &step.decision.route_object);
-    match (call.touched.has_ingress, call.passes(&HopTarget::Waypoint)) {
+    match (call.touched.has_ingress, call.is_routed_by_waypoint()) {
             (false, _) if !is_for_mesh => Some("its gateways do not include mesh, so it does not apply to calls inside the mesh".to_owned()),
             (true, false) if spec.gateways.iter().all(|name| name == "mesh") => Some("its gateways name no ingress gateway, so it applies only at a waypoint, which this call does not pass".to_owned()),
             _ => Some(format!("it is not used, because {} comes first", routes.next_back()?.title())),

@@ -64,7 +64,7 @@ pub(super) fn on_service(call: &Call<'_>, object: &Document, spec: &Service) -> 
     let step = call.path.deciding_step();
     let port = call.destination.rsplit(':').next()?.parse::<u16>().ok()?;
     if object.text("/spec/clusterIP") == "None"
-        && !call.passes(&HopTarget::Waypoint)
+        && !call.is_routed_by_waypoint()
         && !call.touched.has_ingress
     {
         Some("it is headless, so its clients connect to pods: its targetPort, its waypoint, and the routes and policies that target it do not apply".to_owned())
@@ -145,7 +145,7 @@ fn why_not_ready(pod: &Document) -> String {
 
 /// Without a waypoint, no proxy knows the protocol of a Service's port. Says so if it is not that of the call.
 pub(super) fn other_protocol(call: &Call<'_>, spec: &Service) -> Option<String> {
-    if call.passes(&HopTarget::Waypoint)
+    if call.is_routed_by_waypoint()
         || call.touched.has_ingress
         || call.payload.protocol == Some(Protocol::Udp)
     {
