@@ -86,7 +86,12 @@ fn it_fails_closed_unless_a_readable_strategy_is_fail_open() {
         let mut index = Index::new(mesh());
         index.apply(services());
         let changes = index.apply([Event::Applied(object.clone())]).resources;
-        let blocked = changes.iter().map(|change| {
+        let (guards, at_waypoints): (Vec<_>, Vec<_>) = changes
+            .iter()
+            .partition(|change| change.key.name.contains(proto::GUARD_PREFIX));
+        let services_blocked = expected.split_whitespace().filter(|it| !it.ends_with("/w"));
+        assert_eq!(guards.len(), services_blocked.count(), "{spec}");
+        let blocked = at_waypoints.iter().map(|change| {
             let body = String::from_utf8_lossy(change.content.body().expect("a body"));
             assert!(body.contains("/p is not run"), "{spec}: {body}");
             let waypoint = change.key.waypoint.as_ref().expect("a waypoint");
