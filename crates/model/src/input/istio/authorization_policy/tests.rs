@@ -177,15 +177,20 @@ fn policies_for_waypoints_are_not_for_ztunnel() {
 }
 
 #[test]
-fn audit_and_custom_are_rejected_with_a_reason() {
-    for action in ["AUDIT", "CUSTOM"] {
-        let parsed = translated(json!({"action": action, "rules": [{}]}));
-        assert_eq!(parsed.value.authorization, None);
-        let Acceptance::Rejected(reason) = parsed.value.acceptance else {
-            panic!("must be rejected")
-        };
-        assert!(reason.contains(action), "{reason}");
-    }
+fn audit_is_rejected_with_a_reason() {
+    let parsed = translated(json!({"action": "AUDIT", "rules": [{}]}));
+    assert_eq!(parsed.value.authorization, None);
+    let Acceptance::Rejected(reason) = parsed.value.acceptance else {
+        panic!("must be rejected")
+    };
+    assert!(reason.contains("AUDIT"), "{reason}");
+}
+
+#[test]
+fn custom_guards_the_pods_that_it_selects() {
+    let parsed = translated(json!({"action": "CUSTOM", "rules": [{}]}));
+    let guard = parsed.value.authorization.and_then(|sent| sent.guard);
+    assert_eq!(guard.unwrap().policies, ["ns/culvert_whole_p"]);
 }
 
 #[test]
