@@ -199,7 +199,7 @@ fn explain_has_no_verdict_on_the_tls_of_a_backend() -> Result<()> {
     lab().apply(
         "---
 {apiVersion: v1, kind: Service, metadata: {name: tls, namespace: shop, labels: {istio.io/use-waypoint: waypoint}},
- spec: {selector: {app: fixed}, ports: [{name: http, port: 80, targetPort: 8443}]}}
+ spec: {selector: {app: fixed}, ports: [{name: http, port: 80, targetPort: 8090}]}}
 ---
 {apiVersion: networking.istio.io/v1, kind: DestinationRule, metadata: {name: tls, namespace: shop}, spec: {host: tls, trafficPolicy: {tls: {mode: SIMPLE}}}}",
     )?;
