@@ -52,6 +52,15 @@ spec:
   terminationGracePeriodSeconds: 1
   containers: [{name: app, image: culvert/app, readinessProbe: {httpGet: {path: /healthz, port: 8080}}}]
 ---
+# No plugin guards its ports.
+apiVersion: v1
+kind: Pod
+metadata: {name: direct, namespace: plugins, labels: {app: direct}}
+spec:
+  nodeName: node-b
+  terminationGracePeriodSeconds: 1
+  containers: [{name: app, image: culvert/app, readinessProbe: {httpGet: {path: /healthz, port: 8080}}}]
+---
 ";
 
 const TLS_SERVER: &str = "
@@ -85,6 +94,7 @@ pub(crate) struct Fixture {
     pub(crate) lab: &'static Lab,
     pub(crate) client: Host,
     pub(crate) server: Host,
+    _direct: Host,
     _registry: Host,
     pub(crate) registry_address: String,
     pub(crate) tls_server: SocketAddr,
@@ -102,13 +112,20 @@ pub(crate) fn fixture() -> &'static Fixture {
         // Callouts go to this Service.
         lab.apply(&service_manifest(
             "direct",
+            "direct",
             Ipv4Addr::new(10, 96, 2, 1),
             json!({}),
         ))
         .unwrap();
-        let [client, server, registry] =
-            ["shop/client", "plugins/server", "outside/legacy"].map(|pod| Host::enter(lab, pod));
+        let pods = [
+            "shop/client",
+            "plugins/server",
+            "plugins/direct",
+            "outside/legacy",
+        ];
+        let [client, server, direct, registry] = pods.map(|pod| Host::enter(lab, pod));
         server::start(&server);
+        server::start(&direct);
         registry::start(&registry);
         tls::start_server(&registry);
         let tls_server = lab.v4("outside/legacy", tls::PORT).unwrap();
@@ -120,6 +137,7 @@ pub(crate) fn fixture() -> &'static Fixture {
             lab,
             client,
             server,
+            _direct: direct,
             _registry: registry,
             registry_address: lab
                 .v4("outside/legacy", registry::PORT)
@@ -132,7 +150,7 @@ pub(crate) fn fixture() -> &'static Fixture {
     &FIXTURE
 }
 
-fn service_manifest(name: &str, address: Ipv4Addr, labels: Value) -> String {
+fn service_manifest(name: &str, app: &str, address: Ipv4Addr, labels: Value) -> String {
     let ports = json!([
         {"name": "http", "port": HTTP1, "targetPort": server::HTTP1_PORT},
         {"name": "http2", "port": HTTP2, "targetPort": server::HTTP2_PORT},
@@ -141,7 +159,7 @@ fn service_manifest(name: &str, address: Ipv4Addr, labels: Value) -> String {
     let service = json!({
         "apiVersion": "v1", "kind": "Service",
         "metadata": {"namespace": "plugins", "name": name, "labels": labels},
-        "spec": {"selector": {"app": "server"}, "clusterIP": address, "clusterIPs": [address], "ports": ports},
+        "spec": {"selector": {"app": app}, "clusterIP": address, "clusterIPs": [address], "ports": ports},
     });
     service.to_string()
 }
@@ -159,7 +177,21 @@ impl Target {
         let address = Ipv4Addr::new(10, 96, 2, NEXT.fetch_add(1, Ordering::Relaxed));
         let lab = fixture().lab;
         let labels = json!({"istio.io/use-waypoint": WAYPOINT.name});
-        lab.apply(&service_manifest(name, address, labels)).unwrap();
+        lab.apply(&service_manifest(name, "server", address, labels))
+            .unwrap();
+        let target = Self {
+            reference: json!({"group": "", "kind": "Service", "name": name}),
+            address: address.into(),
+        };
+        // With a policy of its own, its calls skip the plugins of the server's other Services.
+        let harmless =
+            json!({"action": "DENY", "rules": [{"to": [{"operation": {"ports": ["1"]}}]}]});
+        target.attach(
+            "security/v1",
+            "AuthorizationPolicy",
+            &format!("{name}-own"),
+            harmless,
+        );
         let has_waypoint = |dump: &Value| {
             let mut services = dump["services"].as_array().into_iter().flatten();
             ensure!(
@@ -168,10 +200,7 @@ impl Target {
             Ok(())
         };
         lab.wait_for_config(Node::A, name, has_waypoint).unwrap();
-        Self {
-            reference: json!({"group": "", "kind": "Service", "name": name}),
-            address: address.into(),
-        }
+        target
     }
 
     /// Applies an object of Istio's that refers to this target. `api` is its group, up to the first dot, and version.
