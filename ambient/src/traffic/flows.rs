@@ -147,7 +147,43 @@ impl Flows {
         let direct = merge(outbound, inbound);
         flows.add_direct(direct);
         flows.add_later_denials(gateway_routes);
+        flows.merge_detours();
         flows
+    }
+
+    /// A waypoint also reports the requests that a gateway has sent straight to a guarded pod. The gateway's report counts, with
+    /// the waypoint's denials.
+    fn merge_detours(&mut self) {
+        let is_detour = |(path, leg): &&(Path, Leg)| {
+            let Leg::Through(waypoint) = leg else {
+                return false;
+            };
+            let mut from_gateway = self
+                .paths
+                .keys()
+                .filter(|(it, _)| it.source.workload == path.source.workload);
+            self.is(ProxyKind::Gateway, &path.source.workload)
+                && !from_gateway.any(|(it, _)| {
+                    it.destination.workload == *waypoint && it.service == path.service
+                })
+        };
+        for key in Vec::from_iter(self.paths.keys().filter(is_detour).cloned()) {
+            let requests = self.paths.get_mut(&key).and_then(|it| it.requests.take());
+            let (mut left, detour) = (requests.map_or(0, |it| it.denied), key.0);
+            for ((path, leg), stats) in &mut self.paths {
+                if *leg == Leg::Direct
+                    && path.source.workload == detour.source.workload
+                    && (path.destination.workload == detour.destination.workload
+                        || path.service == detour.service)
+                    && let Some(requests) = &mut stats.requests
+                {
+                    let denied = requests.client_errors.min(left);
+                    left -= denied;
+                    requests.client_errors -= denied;
+                    requests.denied += denied;
+                }
+            }
+        }
     }
 
     /// To a gateway, a waypoint's denial is a backend's 4xx response. The denials for a service go to its routes that have such responses.

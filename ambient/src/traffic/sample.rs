@@ -317,6 +317,10 @@ fn subject(line: &Line<'_>, kind: ProxyKind) -> Subject {
     }
     let is_ztunnel = kind == ProxyKind::Ztunnel;
     let security = match line.label("connection_security_policy") {
+        // A waypoint reports its hop to the endpoint. A client without an identity has come in plaintext, on a detour.
+        _ if kind == ProxyKind::Waypoint && known("source_principal").is_none() => {
+            Security::Plaintext
+        }
         Some("mutual_tls") => Security::MutualTls,
         Some("none") if is_ztunnel => Security::SameNode,
         // A gateway does not report the policy, and names a principal only if it has verified it.

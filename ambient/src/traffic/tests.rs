@@ -372,6 +372,45 @@ fn a_gateways_requests_and_the_servers_connections_are_one_edge() {
 }
 
 #[test]
+fn a_gateways_requests_count_once_if_they_take_a_detour() {
+    let denied = r#"response_code="403""#;
+    let gateway = [
+        series(REQUESTS, "source ingress web web unknown", "", 7),
+        series(REQUESTS, "source ingress web web unknown", denied, 3),
+    ];
+    let at_waypoint = "waypoint ingress web web mutual_tls";
+    let waypoint = [
+        series(REQUESTS, at_waypoint, "", 7),
+        series(REQUESTS, at_waypoint, &format!("{denied},{DENY}"), 3),
+    ];
+    let edges = edges(&between(&[
+        ("ingress", &[], &gateway),
+        ("wp", &[], &waypoint),
+    ]));
+    let [edge] = &edges[..] else {
+        panic!("{edges:?}")
+    };
+    assert_eq!(
+        [&edge["requests"]["count"], &edge["requests"]["denied"]],
+        [10, 3]
+    );
+}
+
+#[test]
+fn a_client_without_an_identity_is_plaintext_also_at_a_waypoint() {
+    let page = [series(
+        REQUESTS,
+        "waypoint unknown web web mutual_tls",
+        "",
+        1,
+    )];
+    assert_eq!(
+        edges(&between(&[("wp", &[], &page)]))[0]["security"],
+        "plaintext"
+    );
+}
+
+#[test]
 fn an_idle_edge_is_listed() {
     let page = [OPENED, CLOSED].map(|metric| series(metric, "source client web web none", "", 2));
     let edge = &edges(&between(&[("a", &page, &page)]))[0];

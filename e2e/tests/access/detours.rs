@@ -78,6 +78,45 @@ spec:
 }
 
 #[test]
+fn a_gateway_recovers_when_one_of_two_guards_is_deleted() -> Result<()> {
+    const CANARY: &str = "
+{apiVersion: v1, kind: Service, metadata: {name: later, namespace: site, labels: {istio.io/use-waypoint: wp}},
+ spec: {selector: {app: api}, ports: [{name: http, port: 80, targetPort: 8080}]}}
+---
+{apiVersion: security.istio.io/v1, kind: AuthorizationPolicy, metadata: {name: later, namespace: site},
+ spec: {targetRefs: [{group: '', kind: Service, name: later}], action: DENY, rules: [{to: [{operation: {paths: [/later]}}]}]}}";
+    let mut site = site();
+    guard(&mut site)?;
+    let gateway = format!("{}:80", site.gateway);
+    let wait_for = |is_served| {
+        eventually(
+            "the gateway's requests get their verdict",
+            HANG_TIMEOUT,
+            || {
+                every_attempt(|| {
+                    let outcome = lab()
+                        .traffic("external", &["get", &gateway, "/later"])?
+                        .outcome;
+                    let expected = match is_served {
+                        true => Outcome::Done,
+                        false => Outcome::Failed("status 403".to_owned()),
+                    };
+                    ensure!(outcome == expected, "{outcome}");
+                    Ok(())
+                })
+            },
+        )
+    };
+
+    // The gateway keeps the connection on which the waypoint has denied its requests.
+    lab().apply(CANARY)?;
+    wait_for(false)?;
+    lab().delete("service", "site/later")?;
+    wait_for(true)?;
+    lab().delete("authorizationpolicy", "site/later")
+}
+
+#[test]
 fn a_guarded_port_is_closed_while_its_waypoint_is_replaced() -> Result<()> {
     let mut site = site();
     guard(&mut site)?;

@@ -99,7 +99,7 @@ fn calls(gateway: IpAddr) -> Result<Vec<(&'static str, String, Call)>> {
         for service in open_mesh().services {
             // Only a waypoint applies a route.
             if service.selects_pod || is_captured {
-                let name = Some(service.name).filter(|_| !service.is_headless);
+                let name = (!service.is_headless).then_some(service.name);
                 let target = format!("{}.site:{}", service.name, service.port);
                 ways.push((from, target, call(caller, name, is_captured, TARGET_PORT)));
             }

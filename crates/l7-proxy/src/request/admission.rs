@@ -24,9 +24,15 @@ const POLICY_HEADER: HeaderName = HeaderName::from_static("x-culvert-policy");
 impl RequestContext<'_> {
     /// Looks up the policies that currently apply to the destination.
     pub(super) fn policies(&self) -> Result<EffectivePolicies, LocalReply> {
-        let DownstreamConnection { proxy, tracked, .. } = &**self.downstream;
-        let policies =
-            EffectivePolicies::lookup(&proxy.state.read(), tracked.attrs().service.as_ref());
+        self.policies_of(self.downstream.tracked.attrs())
+    }
+
+    /// The same for any view of the connection. Without them, the client must reconnect to be routed again.
+    pub(super) fn policies_of(
+        &self,
+        attrs: &ConnectionAttrs,
+    ) -> Result<EffectivePolicies, LocalReply> {
+        let policies = EffectivePolicies::of(&self.downstream.proxy.state.read(), attrs);
         policies.map_err(|error| {
             self.downstream.retire();
             Failure::from(error).into()

@@ -166,8 +166,7 @@ impl RequestContext<'_> {
             .map(|jwt| jwt.consumed.clone())
             .unwrap_or_default();
         for (index, attrs) in downstream.tracked.attrs().further().iter().enumerate() {
-            let policies = EffectivePolicies::of(&downstream.proxy.state.read(), attrs);
-            let policies = policies.map_err(Failure::from)?;
+            let policies = self.policies_of(attrs)?;
             self.record.hide_tokens(policies.token_names());
             self.backend_attrs = Some(Box::new(attrs.clone()));
             self.view = View::Further(index);

@@ -202,6 +202,21 @@ fn a_peer_authentication_must_name_the_pods_port() {
 }
 
 #[test]
+fn a_policy_of_a_service_whose_pods_are_outside_the_mesh_is_reported() {
+    let objects = "{apiVersion: v1, kind: Service, metadata: {name: db}, spec: {selector: {app: db}, ports: [{name: http, port: 80}]}}
+---
+{apiVersion: v1, kind: Pod, metadata: {name: db, labels: {app: db, istio.io/dataplane-mode: none}}, spec: {containers: [{name: db}]}}";
+    let policy = "targetRefs: [{group: '', kind: Service, name: db}]";
+    assert_eq!(codes(objects, policy), [Code::Unprotected]);
+}
+
+#[test]
+fn a_pod_with_a_waypoint_may_allow_by_path() {
+    let policy = format!("{PODS}, rules: [{{to: [{{operation: {{paths: [/public]}}}}]}}]");
+    assert_eq!(codes("", &policy), []);
+}
+
+#[test]
 fn a_policy_may_target_a_headless_service() {
     let service = "{apiVersion: v1, kind: Service, metadata: {name: db}, spec: {clusterIP: None, selector: {app: api}, ports: [{name: http, port: 8000}]}}";
     assert_eq!(

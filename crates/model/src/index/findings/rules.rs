@@ -8,7 +8,8 @@ mod targets;
 use std::cell::OnceCell;
 use std::collections::{BTreeMap, BTreeSet, HashMap};
 
-use kinds::Kind;
+use kinds::{Kind, ProblemKind};
+use proto::security::{Action, Authorization};
 
 use self::sources::Sources;
 use super::Findings;
@@ -20,7 +21,7 @@ use crate::index::policy::targets::{
     gateways_of_target, selected_by_policy, service_of_target, unmatched_scope,
 };
 use crate::index::state::State;
-use crate::index::workloads::binding::{parent_service, waypoint_of};
+use crate::index::workloads::binding::{parent_service, waypoint_of, waypoints_of};
 use crate::index::workloads::network_policy::accepts_hbone;
 use crate::input::gateway_api::gateway::WaypointFor;
 use crate::input::istio::authorization_policy::Policy;
@@ -30,6 +31,7 @@ use crate::input::istio::selector::WorkloadScope;
 use crate::input::istio::target_refs::{TargetKey, valid_keys};
 use crate::input::kubernetes::pod::Pod;
 use crate::input::kubernetes::service::{ServicePort, TargetPort};
+
 use crate::object::{Labels, NamespacedName};
 
 /// The pods of a policy that selects more are not compared with it, which bounds the work.
@@ -48,6 +50,11 @@ pub(super) fn check(state: &State, findings: &mut Findings) {
                 .map(|problem| Code::NoMatchingWorkload.of(problem)),
         );
         found.extend(outside_mesh(state, name, policy));
+        if let Some(known) = findings.get_mut(&name.key(Kind::AuthorizationPolicy))
+            && is_left_to_waypoints(state, name, policy)
+        {
+            known.retain(|finding| finding.kind != ProblemKind::NeedsWaypoint);
+        }
         found.extend(
             valid_keys(&policy.targets).filter_map(|target| targets::check(state, policy, target)),
         );
@@ -419,7 +426,30 @@ fn ports_of_pods(state: &State, name: &NamespacedName, scope: &WorkloadScope) ->
 /// Reports a policy for ztunnels whose pods have none. Without its Namespace, a pod's membership is not known.
 fn outside_mesh(state: &State, name: &NamespacedName, policy: &Policy) -> Option<Finding> {
     policy.authorization.as_ref()?;
-    let pods = selected_pods(state, name, &policy.scope);
+    let workload = workload_outside_mesh(state, &selected_pods(state, name, &policy.scope))?;
+    let reason =
+        format!("is not enforced: its pods, such as those of {workload}, are not in the mesh");
+    Some(Code::Unprotected.at("spec", reason))
+}
+
+/// Whether it is an ALLOW policy with HTTP conditions, all of whose pods have a waypoint to enforce those.
+fn is_left_to_waypoints(state: &State, name: &NamespacedName, policy: &Policy) -> bool {
+    let is_for_requests =
+        |sent: &Authorization| sent.action() == Action::Allow && sent.request_rules.is_some();
+    policy.authorization.as_ref().is_some_and(is_for_requests) && {
+        let pods = selected_pods(state, name, &policy.scope);
+        !pods.is_empty()
+            && pods
+                .iter()
+                .all(|(name, pod)| !waypoints_of(state, name, pod).is_empty())
+    }
+}
+
+/// The workload of one of these pods, if all are outside the mesh.
+fn workload_outside_mesh<'p>(
+    state: &State,
+    pods: &[(&NamespacedName, &'p Pod)],
+) -> Option<&'p str> {
     let is_outside = |(name, pod): &(&NamespacedName, &Pod)| {
         let has_own_proxy = pod.runs_gateway
             || pod.linkerd.is_some()
@@ -428,14 +458,6 @@ fn outside_mesh(state: &State, name: &NamespacedName, policy: &Policy) -> Option
             && !has_own_proxy
             && !accepts_hbone(state, name, pod)
     };
-    let (_, first) = pods.first()?;
-    let reason = || {
-        format!(
-            "is not enforced: its pods, such as those of {}, are not in the mesh",
-            first.workload_name
-        )
-    };
-    pods.iter()
-        .all(is_outside)
-        .then(|| Code::Unprotected.at("spec", reason()))
+    let first = pods.iter().map(|(_, pod)| &*pod.workload_name).min();
+    first.filter(|_| pods.iter().all(is_outside))
 }

@@ -28,7 +28,15 @@ fn of_service(state: &State, policy: &Policy, name: &NamespacedName) -> Option<F
         );
         return Some(Code::UnresolvedReference.at(FIELD, reason));
     };
-    without_http(policy, name, &service.ports)
+    without_http(policy, name, &service.ports).or_else(|| {
+        policy.at_best.as_ref().filter(|_| !service.selector.is_empty())?;
+        let pods = state.workloads.pods.selected(&name.namespace, &service.selector);
+        let workload = super::workload_outside_mesh(state, &pods)?;
+        let reason = format!(
+            "holds only for calls through a waypoint: the pods of {name}, such as those of {workload}, are not in the mesh"
+        );
+        Some(Code::Unprotected.at(FIELD, reason))
+    })
 }
 
 fn of_entry(state: &State, policy: &Policy, name: &NamespacedName) -> Option<Finding> {
