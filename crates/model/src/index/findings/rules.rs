@@ -31,7 +31,6 @@ use crate::input::istio::selector::WorkloadScope;
 use crate::input::istio::target_refs::{TargetKey, valid_keys};
 use crate::input::kubernetes::pod::Pod;
 use crate::input::kubernetes::service::{ServicePort, TargetPort};
-
 use crate::object::{Labels, NamespacedName};
 
 /// The pods of a policy that selects more are not compared with it, which bounds the work.
