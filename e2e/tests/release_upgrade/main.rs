@@ -140,21 +140,13 @@ enum Source {
 
 impl Source {
     /// While the control plane's replicas are rolled, a waypoint or gateway of either version may reach one of the other.
-    /// Each source tests one of these pairs.
+    /// Each source tests one of these pairs. The nodes follow, because a ztunnel's detours need a waypoint of its release.
     fn steps(self) -> Vec<Step> {
-        match self {
-            Self::Directory => [
-                &[Step::WaypointAndGateway, Step::ControlPlane][..],
-                &NODE_STEPS,
-            ]
-            .concat(),
-            Self::ApiServer => [
-                &[Step::ControlPlane][..],
-                &NODE_STEPS,
-                &[Step::WaypointAndGateway],
-            ]
-            .concat(),
-        }
+        let first = match self {
+            Self::Directory => [Step::WaypointAndGateway, Step::ControlPlane],
+            Self::ApiServer => [Step::ControlPlane, Step::WaypointAndGateway],
+        };
+        [&first[..], &NODE_STEPS].concat()
     }
 }
 
