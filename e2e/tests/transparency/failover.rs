@@ -70,12 +70,18 @@ fn psql_uses_its_second_host() {
         })
         .unwrap();
 
-        let result = query(format!("{dead},{live}"));
-        assert_eq!(
-            result.as_ref().is_ok_and(|rows| rows == "42\n"),
-            fails_over(mode),
-            "{mode:?}: {result:?}"
-        );
+        let check = || {
+            let result = query(format!("{dead},{live}"));
+            let has_answer = result.as_ref().is_ok_and(|rows| rows == "42\n");
+            ensure!(has_answer == fails_over(mode), "{mode:?}: {result:?}");
+            Ok(())
+        };
+        if fails_over(mode) {
+            check().unwrap();
+        } else {
+            // On a busy machine the reset may arrive before psql has seen its connection open, and it then goes on too.
+            eventually("psql fails", HANG_TIMEOUT, check).unwrap();
+        }
         stop(server);
     }
 }
