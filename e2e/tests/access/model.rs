@@ -117,6 +117,11 @@ impl Rule {
         let is_path = |path: &str| {
             view.path == path || action == Action::Deny && view.path.replace("//", "/") == path
         };
+        // A rule with an HTTP condition is always about the original caller.
+        let view = View {
+            waypoint_vouches: view.waypoint_vouches.filter(|_| self.path.is_none()),
+            ..view
+        };
         self.source.matches(action, view)
             && self.path.is_none_or(is_path)
             && self.port.is_none_or(|port| port == view.port)
