@@ -154,34 +154,34 @@ impl Flows {
     /// A waypoint also reports the requests that a gateway has sent straight to a guarded pod. The gateway's report counts, with
     /// the waypoint's denials.
     fn merge_detours(&mut self) {
+        let reports = |detour: &Path, (path, leg): &(Path, Leg)| {
+            *leg == Leg::Direct
+                && path.source.workload == detour.source.workload
+                && (path.destination.workload == detour.destination.workload
+                    || path.service == detour.service)
+        };
         let is_detour = |(path, leg): &&(Path, Leg)| {
             let Leg::Through(waypoint) = leg else {
                 return false;
             };
-            let mut from_gateway = self
-                .paths
-                .keys()
-                .filter(|(it, _)| it.source.workload == path.source.workload);
+            let is_to_waypoint = |(other, _): &(Path, Leg)| {
+                other.source.workload == path.source.workload
+                    && other.destination.workload == *waypoint
+                    && other.service == path.service
+            };
             self.is(ProxyKind::Gateway, &path.source.workload)
-                && !from_gateway.any(|(it, _)| {
-                    it.destination.workload == *waypoint && it.service == path.service
-                })
+                && self.paths.keys().any(|key| reports(path, key))
+                && !self.paths.keys().any(is_to_waypoint)
         };
         for key in Vec::from_iter(self.paths.keys().filter(is_detour).cloned()) {
             let requests = self.paths.get_mut(&key).and_then(|it| it.requests.take());
-            let (mut left, detour) = (requests.map_or(0, |it| it.denied), key.0);
-            for ((path, leg), stats) in &mut self.paths {
-                if *leg == Leg::Direct
-                    && path.source.workload == detour.source.workload
-                    && (path.destination.workload == detour.destination.workload
-                        || path.service == detour.service)
-                    && let Some(requests) = &mut stats.requests
-                {
-                    let denied = requests.client_errors.min(left);
-                    left -= denied;
-                    requests.client_errors -= denied;
-                    requests.denied += denied;
-                }
+            let mut left = requests.map_or(0, |it| it.denied);
+            let of_gateway = self
+                .paths
+                .iter_mut()
+                .filter(|(other, _)| reports(&key.0, other));
+            for requests in of_gateway.filter_map(|(_, stats)| stats.requests.as_mut()) {
+                mark_as_denied(requests, &mut left);
             }
         }
     }
@@ -203,10 +203,7 @@ impl Flows {
                 .get_mut(&key)
                 .and_then(|stats| stats.requests.as_mut());
             if let Some((requests, left)) = requests.zip(denials.get_mut(&(gateway, key.1))) {
-                let denied = requests.client_errors.min(*left);
-                *left -= denied;
-                requests.client_errors -= denied;
-                requests.denied += denied;
+                mark_as_denied(requests, left);
             }
         }
     }
@@ -273,6 +270,14 @@ impl Flows {
         }
         counted
     }
+}
+
+/// Turns up to `left` of a gateway's 4xx responses into denials, and subtracts their number from it.
+fn mark_as_denied(requests: &mut Requests, left: &mut u64) {
+    let denied = requests.client_errors.min(*left);
+    *left -= denied;
+    requests.client_errors -= denied;
+    requests.denied += denied;
 }
 
 /// Merges the reports of the two ends of each connection.

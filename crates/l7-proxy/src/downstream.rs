@@ -285,8 +285,8 @@ impl DownstreamConnection {
         if self.outside().is_some() {
             return None;
         }
-        let cached =
-            &self.checks[usize::from(admission.is_vouched)][usize::from(admission.is_by_waypoint)];
+        let cached = &self.checks[usize::from(admission.is_allowed_by_source)]
+            [usize::from(admission.is_by_waypoint)];
         let checks = cached.get_or_init(|| {
             let (local, attrs) = (&self.proxy.local, self.tracked.attrs());
             Arc::new(endpoint::checks(

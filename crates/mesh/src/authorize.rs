@@ -159,7 +159,7 @@ pub struct Connection<'a> {
 /// The client behind the destination's own waypoint, or that of a plaintext connection.
 ///
 /// Source conditions match it, and not the waypoint. The waypoint counts only in a condition that names its identity exactly,
-/// and in favour of a client that it has vouched for.
+/// and in favour of a client that one of its ALLOW rules has admitted by source.
 #[derive(Debug, Clone, Copy, Default)]
 pub struct Caller<'a> {
     /// `None` if it has connected in plaintext.
@@ -170,7 +170,7 @@ pub struct Caller<'a> {
     /// `None` for the peer's address.
     pub ip: Option<IpAddr>,
     /// Whether an ALLOW rule of the waypoint names its source.
-    pub is_vouched: bool,
+    pub is_allowed_by_source: bool,
 }
 
 /// The authorization decision for a connection.
@@ -480,7 +480,7 @@ fn source_matches(m: &Match, action: Action, connection: &Connection<'_>) -> boo
         is_authenticated: false,
         ip: client.ip,
     });
-    let waypoint = caller.is_vouched.then_some(peer);
+    let waypoint = caller.is_allowed_by_source.then_some(peer);
 
     // To be included admits in an ALLOW rule, and to be excluded admits in a DENY rule.
     let (also_included, also_excluded) = match action {

@@ -37,7 +37,7 @@ pub struct Checks {
     pub needs_allow_rule: bool,
     /// As in [`crate::Caller`].
     #[serde(skip_serializing_if = "std::ops::Not::not")]
-    pub is_vouched: bool,
+    pub is_allowed_by_source: bool,
     /// Whether the caller has no identity.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_plaintext: bool,

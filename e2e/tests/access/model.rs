@@ -90,7 +90,7 @@ struct View {
     port: u16,
     path: &'static str,
     /// Set for the pod's policies if the call has passed the waypoint: whether an ALLOW rule there has named its source.
-    waypoint_vouches: Option<bool>,
+    allowed_by_source: Option<bool>,
 }
 
 impl Source {
@@ -99,14 +99,14 @@ impl Source {
         let is_in = |namespace, admits: bool| {
             // The address of a plaintext caller proves nothing, so it counts only against it.
             caller.namespace == namespace && (caller.account.is_some() || !admits)
-                || admits && view.waypoint_vouches == Some(true) && WAYPOINT.namespace == namespace
+                || admits && view.allowed_by_source == Some(true) && WAYPOINT.namespace == namespace
         };
         match self {
             Self::Any => true,
             Self::Namespace(namespace) => is_in(namespace, action == Action::Allow),
             Self::NotNamespace(namespace) => !is_in(namespace, action == Action::Deny),
             Self::Principal(named) => {
-                named == caller || named == WAYPOINT && view.waypoint_vouches.is_some()
+                named == caller || named == WAYPOINT && view.allowed_by_source.is_some()
             }
         }
     }
@@ -119,7 +119,7 @@ impl Rule {
         };
         // A rule with an HTTP condition is always about the original caller.
         let view = View {
-            waypoint_vouches: view.waypoint_vouches.filter(|_| self.path.is_none()),
+            allowed_by_source: view.allowed_by_source.filter(|_| self.path.is_none()),
             ..view
         };
         self.source.matches(action, view)
@@ -166,7 +166,7 @@ impl Mesh {
             caller: call.caller,
             port,
             path: call.path,
-            waypoint_vouches: None,
+            allowed_by_source: None,
         };
         let is_target = call.pod_port == TARGET_PORT;
         let mut guards = Vec::from_iter(self.services.iter().filter(|it| self.is_guard(it)));
@@ -185,7 +185,7 @@ impl Mesh {
             let names_source =
                 |rule: &&Rule| matches!(rule.source, Source::Namespace(_) | Source::Principal(_));
             let allowing = matching(&policies, Action::Allow, view);
-            at_pod.waypoint_vouches = Some(allowing.iter().any(names_source));
+            at_pod.allowed_by_source = Some(allowing.iter().any(names_source));
             if service.selects_pod && !enforced(&service.policies).is_empty() {
                 guards.clear();
             }

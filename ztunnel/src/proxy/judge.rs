@@ -150,7 +150,7 @@ impl<'a> Arrival<'a> {
                         .map(|_| in_plaintext(claims.caller_address)),
                 };
                 reported.map(|caller| Caller {
-                    is_vouched: checks.is_some_and(|checks| checks.is_vouched),
+                    is_allowed_by_source: checks.is_some_and(|checks| checks.is_allowed_by_source),
                     ..caller
                 })
             }
@@ -300,7 +300,10 @@ impl<'a> Arrival<'a> {
 
         let mut checks = Checks {
             is_plaintext: self.caller().0.is_none(),
-            is_vouched: self.connection.caller.is_some_and(|it| it.is_vouched),
+            is_allowed_by_source: self
+                .connection
+                .caller
+                .is_some_and(|it| it.is_allowed_by_source),
             needs_allow_rule: is_needed_by_pod && policies.not_allowed(&self.connection).is_some(),
             ..Checks::default()
         };

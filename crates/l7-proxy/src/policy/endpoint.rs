@@ -22,7 +22,7 @@ use crate::state::{XdsState, own_workload};
 #[derive(Debug, Clone, Copy, Default)]
 pub(crate) struct Admission {
     /// An ALLOW rule names its source.
-    pub is_vouched: bool,
+    pub is_allowed_by_source: bool,
     /// The waypoint's own policies would allow it without those of the Service.
     pub is_by_waypoint: bool,
 }
@@ -30,7 +30,7 @@ pub(crate) struct Admission {
 impl Admission {
     pub(crate) fn of(policies: &EffectivePolicies, access: &AccessContext<'_>) -> Self {
         Self {
-            is_vouched: rbac::vouches(policies.policies(), access),
+            is_allowed_by_source: rbac::allows_by_source(policies.policies(), access),
             is_by_waypoint: !policies.has_own_allow(),
         }
     }
@@ -48,7 +48,7 @@ pub(crate) fn checks(
         return Checks {
             is_return: true,
             is_plaintext,
-            is_vouched: checks.is_vouched,
+            is_allowed_by_source: checks.is_allowed_by_source,
             needs_allow_rule: checks.needs_allow_rule,
             ..Checks::default()
         };
@@ -64,7 +64,7 @@ pub(crate) fn checks(
             port: attrs.destination.port(),
         }],
         is_plaintext,
-        is_vouched: admission.is_vouched,
+        is_allowed_by_source: admission.is_allowed_by_source,
         ..Checks::default()
     }
 }
@@ -198,7 +198,7 @@ pub(crate) fn as_forwarded<'c>(
             identity: caller.identity,
             address_owner: address_owner(xds, local, caller),
             ip: Some(caller.ip),
-            is_vouched: checks.is_some_and(|checks| checks.is_vouched),
+            is_allowed_by_source: checks.is_some_and(|checks| checks.is_allowed_by_source),
         }),
         destination,
     }

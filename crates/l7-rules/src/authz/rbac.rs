@@ -35,7 +35,7 @@ use spiffe::SpiffeId;
 
 use self::condition::Condition;
 pub use self::decide::{
-    CustomMatch, Decision, RuleRef, Verdict, custom_matches, decide, verdict, vouches,
+    CustomMatch, Decision, RuleRef, Verdict, allows_by_source, custom_matches, decide, verdict,
 };
 pub use self::explain::{explain, rule_on_address};
 pub use self::forwarded_for::remote_ip;

@@ -104,7 +104,10 @@ pub fn verdict<'p>(
 
 /// Whether an enforced ALLOW rule that names its source matches. The endpoint's policies then count the waypoint in the
 /// client's favour.
-pub fn vouches<'p>(policies: impl Iterator<Item = &'p Policy>, access: &AccessContext<'_>) -> bool {
+pub fn allows_by_source<'p>(
+    policies: impl Iterator<Item = &'p Policy>,
+    access: &AccessContext<'_>,
+) -> bool {
     policies
         .filter(|policy| policy.action == Action::Allow && !policy.dry_run)
         .flat_map(|policy| &policy.rules)

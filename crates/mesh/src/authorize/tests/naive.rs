@@ -114,11 +114,12 @@ fn eval_match(m: &Match, action: Action, c: &Connection<'_>) -> Truth {
             principals.any(|v| matches!(v, StringMatch::Exact(text) if spiffe(text)))
                 || accounts.parsed.iter().any(is_account)
         };
-        let vouches_in = |admitting| reported.is_vouched && action == admitting;
-        if vouches_in(Action::Allow) || is_named(&m.principals, &m.service_accounts) {
+        let matches_waypoint_in = |admitting| reported.is_allowed_by_source && action == admitting;
+        if matches_waypoint_in(Action::Allow) || is_named(&m.principals, &m.service_accounts) {
             included = included.max(all(c.identity, 0));
         }
-        if vouches_in(Action::Deny) || is_named(&m.not_principals, &m.not_service_accounts) {
+        if matches_waypoint_in(Action::Deny) || is_named(&m.not_principals, &m.not_service_accounts)
+        {
             not_excluded = not_excluded.min(all(c.identity, 1));
         }
     }
@@ -397,7 +398,7 @@ proptest! {
         policies in prop::collection::vec(arb_policy(), 0..4),
         identity in arb_identity(),
         caller in arb_identity(),
-        is_vouched in any_bool(),
+        is_allowed_by_source in any_bool(),
         source_ip in arb_address(),
         destination in arb_address(),
         port in 80u16..83,
@@ -412,7 +413,7 @@ proptest! {
             source_ip,
             identity: identity.as_ref(),
             caller: (identity.is_some() && caller.is_some())
-                .then(|| Caller { identity: caller.as_ref(), is_vouched, ..Caller::default() }),
+                .then(|| Caller { identity: caller.as_ref(), is_allowed_by_source, ..Caller::default() }),
             destination: SocketAddr::new(destination, port),
         };
         let unmapped = Connection {
