@@ -5,8 +5,6 @@
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
 use std::net::SocketAddr;
-use std::path::{Path, PathBuf};
-use std::process::{Child, Stdio};
 use std::sync::OnceLock;
 
 use anyhow::ensure;
@@ -14,6 +12,7 @@ use e2e::handle::access_log::Entry;
 use e2e::handle::{
     HANG_TIMEOUT, Lab, SharedLab, TunnelForward, TunnelSpec, eventually, every_attempt,
 };
+use e2e::harness::envoy::{EnvoySidecar, SidecarOptions};
 use e2e::host::environment::Environment;
 use e2e::topology::Node;
 use e2e::workloads::traffic::proxy_protocol::ProxyHeader;
@@ -354,7 +353,7 @@ fn a_native_pod_is_authorized_by_its_own_identity() {
 #[test]
 fn a_native_pod_without_an_hbone_listener_is_never_reached_in_plaintext() {
     // Nothing terminates HBONE in Envoy's pod, unless the Envoy test is running.
-    if envoy().is_some() {
+    if Environment::from_process().envoy().is_some() {
         return;
     }
     let capture = lab().start_capture(Node::B, None).unwrap();
@@ -441,36 +440,16 @@ fn the_proxy_header_is_not_counted_in_the_connections_bytes() {
 
 // Envoy as such a pod: `ENVOY=/path/to/envoy scripts/test -p e2e --test tunnels -- --ignored`
 
-fn envoy() -> Option<PathBuf> {
-    Environment::from_process().envoy()
-}
-
 #[test]
 #[ignore = "needs Envoy's binary in ENVOY, which CI does not have"]
 fn an_envoy_sidecar_interoperates_with_captured_pods_in_both_directions() {
-    let binary = envoy().expect("ENVOY must name Envoy's binary for this test");
-    assert!(
-        binary.is_file(),
-        "ENVOY names {}, which is not a file",
-        binary.display()
-    );
-    let dir = tempfile::tempdir().unwrap();
-    let member = lab().member_args("shop/envoy", "shop/native").unwrap();
-    let path = dir.path().to_str().unwrap();
-    let mut arguments = vec!["native", "certify", "--directory", path];
-    arguments.extend(member.iter().map(String::as_str));
-    let certified = lab()
-        .exec_command("shop/envoy", &arguments)
-        .status()
-        .unwrap();
-    assert!(certified.success());
-    let configuration = dir.path().join("envoy.yaml");
-    std::fs::write(&configuration, envoy_configuration(dir.path())).unwrap();
-    let mut process = lab().command(&["exec", "shop/envoy", "--"]);
-    process.arg(&binary).arg("-c").arg(&configuration);
-    process.args(["--base-id", "7", "--concurrency", "1", "-l", "warning"]);
-    let process = process.stdin(Stdio::null()).spawn().unwrap();
-    let _guard = KillOnDrop(process);
+    let options = SidecarOptions {
+        pod: "shop/envoy",
+        account: "shop/native",
+        peer: lab().v4("shop/web-b", 0).unwrap().ip(),
+        ports: &[(7000, 9000), (7002, 9002)],
+    };
+    let _envoy = EnvoySidecar::start(lab(), options).unwrap();
 
     // Captured → Envoy.
     let target = lab().v4("shop/envoy", 9000).unwrap().to_string();
@@ -524,108 +503,4 @@ fn an_envoy_sidecar_interoperates_with_captured_pods_in_both_directions() {
             "300000",
         ],
     );
-}
-
-struct KillOnDrop(Child);
-
-impl Drop for KillOnDrop {
-    fn drop(&mut self) {
-        let _already_gone = self.0.kill();
-        let _reaped = self.0.wait();
-    }
-}
-
-/// Accepts HBONE on 15008 and connects to the requested address. Loopback ports 7000 and 7002 are tunneled to the echo
-/// and sink ports of web-b.
-fn envoy_configuration(files: &Path) -> String {
-    let files = files.display();
-    let peer = lab().v4("shop/web-b", 15008).unwrap().ip();
-    let secrets = format!(
-        r#"alpn_protocols: [h2]
-tls_params: {{tls_minimum_protocol_version: TLSv1_3, tls_maximum_protocol_version: TLSv1_3}}
-tls_certificates: [{{certificate_chain: {{filename: "{files}/certificate.pem"}}, private_key: {{filename: "{files}/key.pem"}}}}]
-validation_context:
-  trusted_ca: {{filename: "{files}/roots.pem"}}
-  match_typed_subject_alt_names: [{{san_type: URI, matcher: {{prefix: "spiffe://cluster.local/ns/"}}}}]
-"#
-    );
-    let indented = |width: usize| {
-        secrets
-            .trim_end()
-            .replace('\n', &format!("\n{}", " ".repeat(width)))
-    };
-    let outbound = |port: u16, application: u16| {
-        format!(
-            r#"  - name: outbound-{port}
-    address: {{socket_address: {{address: 127.0.0.1, port_value: {port}}}}}
-    filter_chains:
-    - filters:
-      - name: envoy.filters.network.tcp_proxy
-        typed_config:
-          "@type": type.googleapis.com/envoy.extensions.filters.network.tcp_proxy.v3.TcpProxy
-          stat_prefix: outbound
-          cluster: web
-          tunneling_config: {{hostname: "{peer}:{application}"}}
-"#
-        )
-    };
-    format!(
-        r#"node: {{id: sidecar, cluster: lab}}
-static_resources:
-  listeners:
-{}{}  - name: inbound
-    address: {{socket_address: {{address: 0.0.0.0, port_value: 15008}}}}
-    filter_chains:
-    - transport_socket:
-        name: envoy.transport_sockets.tls
-        typed_config:
-          "@type": type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.DownstreamTlsContext
-          require_client_certificate: true
-          common_tls_context:
-            {}
-      filters:
-      - name: envoy.filters.network.http_connection_manager
-        typed_config:
-          "@type": type.googleapis.com/envoy.extensions.filters.network.http_connection_manager.v3.HttpConnectionManager
-          stat_prefix: inbound
-          codec_type: HTTP2
-          stream_idle_timeout: 0s
-          http2_protocol_options: {{allow_connect: true}}
-          upgrade_configs: [{{upgrade_type: CONNECT}}]
-          route_config:
-            virtual_hosts:
-            - name: all
-              domains: ["*"]
-              routes:
-              - match: {{connect_matcher: {{}}}}
-                route: {{cluster: application, timeout: 0s, upgrade_configs: [{{upgrade_type: CONNECT, connect_config: {{}}}}]}}
-          http_filters:
-          - name: envoy.filters.http.router
-            typed_config: {{"@type": type.googleapis.com/envoy.extensions.filters.http.router.v3.Router}}
-  clusters:
-  - name: application
-    type: ORIGINAL_DST
-    lb_policy: CLUSTER_PROVIDED
-    original_dst_lb_config: {{use_http_header: true, http_header_name: ":authority"}}
-  - name: web
-    type: STATIC
-    load_assignment:
-      cluster_name: web
-      endpoints: [{{lb_endpoints: [{{endpoint: {{address: {{socket_address: {{address: {peer}, port_value: 15008}}}}}}}}]}}]
-    typed_extension_protocol_options:
-      envoy.extensions.upstreams.http.v3.HttpProtocolOptions:
-        "@type": type.googleapis.com/envoy.extensions.upstreams.http.v3.HttpProtocolOptions
-        explicit_http_config: {{http2_protocol_options: {{}}}}
-    transport_socket:
-      name: envoy.transport_sockets.tls
-      typed_config:
-        "@type": type.googleapis.com/envoy.extensions.transport_sockets.tls.v3.UpstreamTlsContext
-        common_tls_context:
-          {}
-"#,
-        outbound(7000, 9000),
-        outbound(7002, 9002),
-        indented(12),
-        indented(10),
-    )
 }

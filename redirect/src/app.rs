@@ -24,6 +24,7 @@ use crate::cni::{api, install};
 use crate::config::{Config, OnExit, SourceConfig};
 use crate::preflight::self_test;
 use crate::rules::plan::HostOptions;
+use crate::rules::pods_cgroup::PodsCgroup;
 use crate::rules::probes::{ProbeKey, ProbeMode};
 use crate::rules::program;
 use crate::zds::server::ZdsServer;
@@ -58,10 +59,16 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
     let client = connection.as_ref().map(Connection::client).transpose()?;
     std::fs::create_dir_all(&config.run_dir)
         .with_context(|| format!("run directory {}", config.run_dir.display()))?;
+    let probe_key = probe_key(&config).await?;
+    let pods_cgroup = match probe_key {
+        Some(_) => pods_cgroup(&config).await?,
+        None => None,
+    };
     let host = Host {
         netns: host_netns.clone(),
         options: HostOptions {
-            probe_key: probe_key(&config).await?,
+            probe_key,
+            pods_cgroup,
             ..config.host.clone()
         },
     };
@@ -319,4 +326,16 @@ async fn probe_key(config: &Config) -> anyhow::Result<Option<ProbeKey>> {
     }
     let key = ProbeKey::load_or_create(&config.run_dir).context("loading the probe key")?;
     Ok(Some(key))
+}
+
+async fn pods_cgroup(config: &Config) -> anyhow::Result<Option<PodsCgroup>> {
+    let host_root = config.host_root.clone();
+    let found = tokio::task::spawn_blocking(move || self_test::pods_cgroup(&host_root)).await?;
+    Ok(found.unwrap_or_else(|cause| {
+        warn!(
+            cause,
+            "root pods with hostNetwork pass as the kubelet on the ports of probes"
+        );
+        None
+    }))
 }

@@ -108,6 +108,7 @@ impl Config {
                     v6: reader.parse("HOST_PROBE_SNAT_IPV6"),
                 },
                 probe_key: None,
+                pods_cgroup: None,
             },
             probes: match &*reader.choice("KUBELET_PROBES") {
                 "tagged" => ProbeMode::Tagged,

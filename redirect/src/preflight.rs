@@ -127,6 +127,9 @@ pub fn run(arguments: &Arguments, settings_error: Option<ConfigError>) -> (Strin
     let (probes, finding) = check_probes(arguments.kubelet_probes, self_test::probe);
     findings.push(finding);
     let root = &arguments.host_root;
+    findings.extend(check_node_pods(probes, || {
+        self_test::pods_cgroup(root).map(drop)
+    }));
     let files = gather::configurations(root, &arguments.cni_net_dir);
     let mode = match arguments.owned_cni_config {
         _ if !arguments.chained_cni_plugin => InstallMode::Standalone,
@@ -319,6 +322,20 @@ fn check_probes(
         ),
     };
     (ProbeMode::Rewritten, finding)
+}
+
+/// Warns if a root pod with `hostNetwork` can pass as the kubelet.
+fn check_node_pods(mode: ProbeMode, test: impl Fn() -> Result<(), String>) -> Option<Finding> {
+    let cause = match mode {
+        ProbeMode::Tagged => test().err()?,
+        ProbeMode::Rewritten => "probes are not tagged".to_owned(),
+    };
+    Some(Finding::problem(
+        "hostNetwork pods",
+        Level::Warning,
+        format!("pass as the kubelet on the ports of probes, if they run as its user: {cause}"),
+        "KUBELET_PROBES=tagged for the agent; Linux 5.13 with cgroup v2 and CONFIG_NFT_SOCKET",
+    ))
 }
 
 fn format_json(findings: &[Finding], passed: bool) -> String {

@@ -315,7 +315,10 @@ impl Recorder {
         self.cached.get_or_insert(worker, labels, || {
             let shared = Arc::new(labels.clone());
             let counters = labels.with_flag(ResponseFlag::None, |labels| {
-                let counter = |name: &str| self.metrics.counter(name, labels);
+                let counter = |name: &str| match shared.is_detour {
+                    true => Counter::noop(),
+                    false => self.metrics.counter(name, labels),
+                };
                 Counters {
                     labels: Arc::clone(&shared),
                     tcp: TcpCounters::new(counter),
@@ -380,7 +383,7 @@ impl ConnectionRecord {
     }
 
     fn count_closed(&self, flag: ResponseFlag) {
-        if flag == ResponseFlag::None {
+        if flag == ResponseFlag::None || self.flow.counters.labels.is_detour {
             return self.flow.counters.closed.increment(1);
         }
         let metrics = &self.flow.recorder.metrics;

@@ -236,7 +236,14 @@ pub(crate) fn authorize(
         )));
     }
     // The stream is not shared, so it names the client for any later policy too.
-    endpoint::report(caller, checks, CallerNeed::Address, endpoint);
+    endpoint::report(
+        &xds,
+        &proxy.local,
+        caller,
+        checks,
+        CallerNeed::Address,
+        endpoint,
+    );
 
     let Some(rules) = EndpointRules::find(
         &xds,
@@ -582,6 +589,8 @@ async fn open_transport(
                 expected: Arc::clone(&gateway.inner_expected),
                 inner_request: ConnectRequest {
                     network: Some(proxy.local.network.to_string()),
+                    caller: gateway.caller.clone(),
+                    checks: gateway.checks.as_ref().map(|checks| checks.encode()),
                     ..to_gateway.clone()
                 },
                 outer_request: ConnectRequest {

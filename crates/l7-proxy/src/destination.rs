@@ -60,8 +60,10 @@ pub enum Destination {
 #[derive(Debug)]
 pub struct Detour {
     pub(crate) checks: Checks,
-    /// One for each of `checks.ports`, which is not empty.
+    /// One for each of [`Checks::views`], of which there is at least one.
     pub(crate) services: Vec<Option<Arc<Service>>>,
+    /// That of the first view.
+    pub(crate) port: u16,
     /// As the first Service declares it.
     pub(crate) protocol: Protocol,
 }
@@ -210,14 +212,15 @@ impl Destination {
         else {
             return Err(refused());
         };
-        if checks.ports.is_empty() || !workload.addresses.contains(&from.to_canonical()) {
+        let port = checks.views().next().ok_or_else(refused)?.port;
+        if !workload.addresses.contains(&from.to_canonical()) {
             return Err(refused());
         }
 
         let pod = own_workload(&xds.mesh, local)?;
         let mut services = Vec::new();
         let mut first = None;
-        for CheckedPort { service, port } in &checks.ports {
+        for CheckedPort { service, port } in checks.views() {
             let Some(key) = service else {
                 services.push(None);
                 continue;
@@ -250,6 +253,7 @@ impl Destination {
         let detour = Detour {
             checks: checks.clone(),
             services,
+            port,
             protocol: first.map_or(Protocol::Detect, |(protocol, _)| protocol),
         };
         Ok(Self::Workload {
@@ -305,7 +309,7 @@ impl Destination {
             Self::Workload {
                 detour: Some(detour),
                 ..
-            } => detour.checks.ports[0].port,
+            } => detour.port,
             Self::Workload { address, .. } => address.port(),
             Self::Listener(client) => client.listener.port,
         }

@@ -328,6 +328,15 @@ impl DownstreamConnection {
         self.retired.notify_one();
     }
 
+    /// Completes if this is a detour, once one of its guards is gone.
+    pub(crate) async fn outdated(&self) {
+        match &self.tracked.attrs().detour {
+            // Boxed, to keep other connections small.
+            Some(detour) => drop(Box::pin(detour.outdated.stopped()).await),
+            None => std::future::pending().await,
+        }
+    }
+
     /// Applies [`Proxy::retire_connections`].
     pub(crate) fn retire_if_asked(&self) {
         if self.retirements != self.proxy.retirements.load(Ordering::Relaxed) {

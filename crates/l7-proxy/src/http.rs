@@ -45,7 +45,6 @@ use crate::failure::Failure;
 use crate::http2::STREAM_WINDOW;
 use crate::http2::server::Server;
 use crate::local::HttpLimits;
-use crate::proxy::Proxy;
 use crate::request;
 
 /// The HTTP/2 connection window, which bounds what one client connection can make the waypoint buffer.
@@ -108,7 +107,7 @@ async fn read_when_idle<S: AsyncRead + AsyncWrite + Unpin>(
     });
     let read = tokio::select! {
         read = read => read,
-        () = drain_idle_deadline(&downstream.proxy) => {
+        () = idle_deadline(downstream) => {
             // Dropping the stream without a shutdown would reset it. An error means that the client is already gone.
             let _ = client.shutdown().await;
             linger(client).await;
@@ -238,7 +237,7 @@ async fn serve_until_idle<S: AsyncRead + AsyncWrite + Unpin + Send + 'static>(
             .with_upgrades();
         let mut connection = pin!(connection);
         let stopped = pin!(stop.stopped());
-        let drained = pin!(drain_idle_deadline(&downstream.proxy));
+        let drained = pin!(idle_deadline(downstream));
         tokio::select! {
             biased;
             _ = rarely_ready(stopped) => Some(Ok(())),
@@ -343,6 +342,7 @@ async fn serve_http2(
         tokio::select! {
             () = draining.requested() => {}
             () = downstream.retired.notified() => {}
+            () = downstream.outdated() => {}
             () = idle() => {}
         }
     };
@@ -386,9 +386,14 @@ fn close_for_resets(downstream: &DownstreamConnection, limit: usize) {
 }
 
 /// Completes `DRAIN_IDLE_TIMEOUT` after the drain starts. HTTP/1 has no GOAWAY: closing an idle connection can race
-/// with a request, which the client would see fail. Until then, each response has `Connection: close`.
-async fn drain_idle_deadline(proxy: &Proxy) {
-    proxy.draining.requested().await;
+/// with a request, which the client would see fail. Until then, each response has `Connection: close`. An outdated detour
+/// might fail that request anyway.
+async fn idle_deadline(downstream: &DownstreamConnection) {
+    let proxy = &downstream.proxy;
+    tokio::select! {
+        () = proxy.draining.requested() => {}
+        () = downstream.outdated() => return,
+    }
     tokio::time::sleep(proxy.drain_idle_timeout).await;
 }
 

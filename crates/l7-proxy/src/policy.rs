@@ -72,8 +72,12 @@ pub struct ConnectionAttrs {
 /// What else judges a detour.
 #[derive(Debug, Clone, Default)]
 pub struct DetourAttrs {
-    /// If not empty, the keys of the guards that select the endpoint. Only their policies then apply.
-    pub(crate) selecting: Vec<Arc<str>>,
+    /// If set, only the policies of these guards apply, which select the endpoint. With none, only the port's token rules do.
+    pub(crate) selecting: Option<Vec<Arc<str>>>,
+    /// The address of the pod that has sent it. Only the first view has it.
+    pub(crate) pod: Option<IpAddr>,
+    /// Stopped once it [is outdated](endpoint::is_outdated). The client must reconnect, for its ztunnel to judge it again.
+    pub(crate) outdated: hbone::StopToken,
     /// The same connection, as each further guard sees it.
     pub(crate) further: Vec<ConnectionAttrs>,
 }
@@ -191,7 +195,7 @@ pub struct EffectivePolicies {
     /// False for a cross-namespace route's backend that this waypoint does not serve: waypoint-wide policies do not apply to
     /// it.
     is_served: bool,
-    /// The policies of the guards that select the endpoint of a detour.
+    /// The policies of the guards that select the endpoint of a detour. They replace all other policies and plugins.
     selecting: Option<Arc<[Arc<WaypointRules>]>>,
 }
 
@@ -219,12 +223,12 @@ impl EffectivePolicies {
     /// As for [`Self::lookup`].
     pub(crate) fn of(xds: &XdsState, conn: &ConnectionAttrs) -> Result<Self, UnservedError> {
         let policies = Self::lookup(xds, conn.service.as_ref())?;
-        let Some(detour) = conn.detour.as_ref().filter(|it| !it.selecting.is_empty()) else {
+        let Some(guards) = conn.detour.as_ref().and_then(|it| it.selecting.as_ref()) else {
             return Ok(policies);
         };
 
         let mut selecting = Vec::new();
-        for key in &detour.selecting {
+        for key in guards {
             let missing = || UnservedError::GuardMissing(Arc::clone(key));
             let guard = xds.mesh.policy(key).and_then(|it| it.guard.as_ref());
             for key in &guard.ok_or_else(missing)?.policies {
@@ -236,9 +240,14 @@ impl EffectivePolicies {
                 );
             }
         }
+        let has_token_rules = guards.is_empty();
         Ok(Self {
             selecting: Some(selecting.into()),
-            ..policies.without_policies()
+            ..if has_token_rules {
+                policies
+            } else {
+                policies.without_policies()
+            }
         })
     }
 
@@ -283,12 +292,13 @@ impl EffectivePolicies {
     ) -> Option<&str> {
         let port = conn.destination.port();
         match (&conn.service, &self.service) {
+            _ if self.selecting.is_some() => None,
             // A detour passes no route.
             (Some(_), Some(config)) if conn.detour.is_some() => {
                 let is_closed = config.port(port).is_none_or(route::Port::rejects_all);
                 is_closed.then_some("a Service that guards the port is closed to all clients")
             }
-            (None, _) if self.selecting.is_none() => self.settings.deny_all_reason(port, kind),
+            (None, _) => self.settings.deny_all_reason(port, kind),
             _ => None,
         }
     }
@@ -298,11 +308,17 @@ impl EffectivePolicies {
     }
 
     pub(crate) fn policies(&self) -> impl Iterator<Item = &Policy> + Clone {
-        let per_service = self.service.iter().flat_map(|service| service.policies());
-        let selecting = self.selecting.as_deref().unwrap_or_default();
-        self.waypoint_wide(&self.settings.policies)
+        let (waypoint_wide, service, selecting) = match &self.selecting {
+            Some(selecting) => (&[][..], None, &**selecting),
+            None => (
+                self.waypoint_wide(&self.settings.policies),
+                self.service.as_ref(),
+                &[][..],
+            ),
+        };
+        waypoint_wide
             .iter()
-            .chain(per_service)
+            .chain(service.into_iter().flat_map(|service| service.policies()))
             .chain(selecting.iter().filter_map(|whole| compiled(whole)))
     }
 
@@ -351,6 +367,7 @@ impl EffectivePolicies {
     /// The service's plugins, which include the waypoint's, or else the waypoint's.
     pub(crate) fn plugins(&self) -> &PluginList {
         match (&self.service, self.is_served) {
+            _ if self.selecting.is_some() => PluginList::none(),
             (Some(service), _) => &service.plugins,
             (None, true) => &self.settings.plugins,
             (None, false) => PluginList::none(),

@@ -203,6 +203,11 @@ impl Proxy {
                 .map_or(ConnectionVerdict::Allowed, |policies| {
                     policy::decide(policies, attrs)
                 });
+            if let Some(detour) = &attrs.detour
+                && policy::endpoint::is_outdated(&xds, &self.local, attrs)
+            {
+                detour.outdated.stop("its guards have changed");
+            }
             if verdict != ConnectionVerdict::Allowed || kind == TrafficKind::Http {
                 return verdict;
             }

@@ -205,8 +205,10 @@ pub(crate) fn call_to(
                 RequestSource::Waypoint => Passed::Waypoint,
                 RequestSource::IngressGateway => Passed::IngressGateway,
             });
+            claims.checks = gateway.checks.as_ref().map(|checks| checks.encode().into());
             Hop {
                 server: None,
+                on_behalf_of: gateway.caller.as_ref().map(ToString::to_string),
                 ..tunnel(
                     HopTarget::Gateway,
                     format!("{}:{}", gateway.host, gateway.port),

@@ -3,7 +3,10 @@
 //!
 //! A call through one of the port's Services that has a policy of its own is judged by that Service. Any other call must be
 //! allowed by all that guard the port. A policy that selects the workload judges every call.
+//!
+//! A waypoint of another cluster has applied that cluster's policies. They stand for a guard only if they are the same.
 
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use serde::{Deserialize, Serialize};
@@ -26,9 +29,15 @@ pub struct Checks {
     pub waypoint: Box<str>,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub ports: Vec<CheckedPort>,
+    /// For a detour that no Service's guard needs: the port whose token rules apply, without its policies. `ports` is then empty.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub tokens_of: Option<CheckedPort>,
     /// The keys of guards that select the workload.
     #[serde(skip_serializing_if = "Vec::is_empty")]
     pub selecting: Vec<Arc<str>>,
+    /// Set by a waypoint of another cluster: the [digests](Guard::digest) of its own guards for `ports`.
+    #[serde(skip_serializing_if = "Option::is_none")]
+    pub remote_guards: Option<Vec<NonZeroU64>>,
     /// Whether the calls return from a detour. The connection that started it answers for the guards.
     #[serde(skip_serializing_if = "std::ops::Not::not")]
     pub is_return: bool,
@@ -62,6 +71,31 @@ impl Checks {
     /// An unreadable header stands for no check.
     pub fn decode(text: &str) -> Self {
         serde_json::from_str(text).unwrap_or_default()
+    }
+
+    /// The ports as which a waypoint sees a detour.
+    pub fn views(&self) -> impl Iterator<Item = &CheckedPort> {
+        self.ports.iter().chain(&self.tokens_of)
+    }
+
+    /// These checks of a waypoint, for an endpoint in another cluster. `store` is the waypoint's.
+    #[must_use]
+    pub fn for_other_cluster(&self, store: &Store) -> Self {
+        let digest = |checked: &CheckedPort| {
+            let key = checked.service.as_ref()?;
+            let name = &store.service(&key.namespace, &key.hostname)?.name;
+            let key = format!("{}/{}{name}", key.namespace, proto::GUARD_PREFIX);
+            store.policy(&key)?.guard.as_ref()?.digest
+        };
+        Self {
+            remote_guards: Some(self.ports.iter().filter_map(digest).collect()),
+            ..self.clone()
+        }
+    }
+
+    fn has_version_of(&self, guard: &Guard) -> bool {
+        let remote = self.remote_guards.as_ref();
+        remote.is_none_or(|all| guard.digest.is_some_and(|own| all.contains(&own)))
     }
 
     fn has_service(&self, guard: &Guard) -> bool {
@@ -139,6 +173,7 @@ pub fn unchecked<'s>(
     }
 
     let mut is_judged = false;
+    let mut in_other_version = Vec::new();
     for (key, guard) in store.guards(workload) {
         let of_service = guard.service.as_ref();
         let of_service =
@@ -149,8 +184,12 @@ pub fn unchecked<'s>(
         for port in service_ports.chain(guard.service.is_none().then_some(port)) {
             let guarded = GuardedPort { key, guard, port };
             match checks.filter(|checks| checks.has_applied(&guarded)) {
-                Some(_) => is_judged |= guard.has_own_policy,
-                None => unchecked.push(guarded),
+                Some(checks) if checks.has_version_of(guard) => is_judged |= guard.has_own_policy,
+                Some(_) if guard.has_own_policy => {
+                    is_judged = true;
+                    in_other_version.push(guarded);
+                }
+                _ => unchecked.push(guarded),
             }
         }
     }
@@ -158,5 +197,6 @@ pub fn unchecked<'s>(
     if is_judged {
         unchecked.retain(|guarded| guarded.guard.service.is_none());
     }
+    unchecked.extend(in_other_version);
     unchecked
 }

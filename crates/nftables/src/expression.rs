@@ -24,6 +24,7 @@ const META_OIFNAME: u32 = 7;
 const META_SKUID: u32 = 10;
 const META_NFPROTO: u32 = 15;
 const META_L4PROTO: u32 = 16;
+const SOCKET_CGROUPV2: u32 = 3;
 const CT_STATE: u32 = 0;
 const CT_DIRECTION: u32 = 1;
 const CT_STATUS: u32 = 2;
@@ -250,6 +251,18 @@ fn lower_match(condition: &Match, rule_family: Option<Family>, exprs: &mut Vec<E
         Match::SocketOwner(uid) => {
             exprs.extend([meta(META_SKUID), compare(CmpOp::Eq, uid.to_ne_bytes())])
         }
+        // key, destination register, level
+        Match::SocketCgroup { level, id } => exprs.extend([
+            expression(
+                "socket",
+                [
+                    number(1, SOCKET_CGROUPV2),
+                    number(2, REGISTER),
+                    number(3, *level),
+                ],
+            ),
+            compare(CmpOp::Eq, id.to_ne_bytes()),
+        ]),
     }
 }
 

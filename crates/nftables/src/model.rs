@@ -146,6 +146,11 @@ pub enum Match {
     ConnectionMark(CmpOp, Mark),
     /// The user that owns the local socket.
     SocketOwner(u32),
+    /// The local socket's cgroup v2 has the ancestor with this ID at this level. Since Linux 5.13, and not in postrouting.
+    SocketCgroup {
+        level: u32,
+        id: u64,
+    },
     /// The packet that opens a TCP connection, with this tag.
     Syn(Tag),
     /// A TCP packet without the SYN flag.
@@ -441,6 +446,7 @@ impl fmt::Display for Match {
             }
             Self::InvertPorts => f.write_str("@th,0,32 set @th,0,32 ^ 0xffffffff"),
             Self::SocketOwner(uid) => write!(f, "meta skuid {uid}"),
+            Self::SocketCgroup { level, id } => write!(f, "socket cgroupv2 level {level} {id}"),
             Self::Syn(tag) => write!(
                 f,
                 "tcp flags & (syn | ack) == syn tcp ackseq {tag:?} tcp urgptr {tag:?}"

@@ -1,6 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Instruction count benchmark. Counts the data path's I/O-free code with callgrind and compares it with a saved
-//! baseline.
+//! Instruction count benchmark. Counts the data path's I/O-free code, and a whole request through a waypoint, with callgrind,
+//! and compares them with a saved baseline.
 //!
 //! Timings are noisy on a shared machine, but instruction counts are nearly constant, so a few percent indicates a code
 //! change. Each case runs with few and with many iterations, and the difference is used. Only Rust functions count:
@@ -9,6 +9,7 @@
 //! The binaries use the Cargo profile `dist`, as the proxies of a release do.
 
 mod callgrind;
+mod whole_request;
 
 use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
@@ -40,6 +41,8 @@ const CASES: [(&str, &str, u64, u64); 10] = [
     ("request-1000", BINARIES[1], 30, 630),
     ("remember-request", BINARIES[1], 100, 2100),
 ];
+
+const WHOLE_REQUEST: &str = "whole-request";
 
 /// Arguments of `e2e bench instructions`.
 #[derive(Debug, Clone, Args)]
@@ -126,6 +129,12 @@ pub(super) fn run(args: &InstructionsArgs, environment: &Environment) -> Result<
             .with_context(|| format!("{case}: more iterations took fewer instructions"))?;
         counted.insert(case.to_owned(), difference / (many - few));
     }
+    let waypoint = binaries
+        .get("waypoint")
+        .context("cargo built no waypoint")?;
+    let request = whole_request::count(environment, waypoint)?;
+    counted.insert(WHOLE_REQUEST.to_owned(), request);
+
     let now = InstructionCounts {
         compiler: compiler(environment)?,
         instructions: counted,
@@ -180,12 +189,18 @@ fn table(before: &InstructionCounts, now: &InstructionCounts, tolerance: f64) ->
     (text, passed)
 }
 
-/// Builds the example binaries with the features of the whole workspace.
+/// Builds the waypoint and the example binaries with the features of the whole workspace.
 fn build(environment: &Environment) -> Result<BTreeMap<String, PathBuf>> {
     let mut command = Command::new(environment.cargo()?);
     command
         .current_dir(WORKSPACE)
-        .args(["build", "--workspace", "--profile", "dist"])
+        .args([
+            "build",
+            "--workspace",
+            "--profile",
+            "dist",
+            "--bin=waypoint",
+        ])
         .args(BINARIES.map(|binary| format!("--example={binary}")))
         .args(["--message-format", "json-render-diagnostics", "--quiet"])
         .stdin(Stdio::null())
@@ -231,16 +246,17 @@ fn count(binary: &Path, case: &str, iterations: u64) -> Result<u64> {
         output.status,
         String::from_utf8_lossy(&output.stderr)
     );
-    let text = std::fs::read_to_string(&out).context("cannot read the callgrind output")?;
-    let costs = callgrind::costs(&text).with_context(|| format!("counts of {case}"))?;
+    rust_instructions(&out).with_context(|| format!("counts of {case}"))
+}
+
+/// The sum for the Rust functions in a file of callgrind.
+fn rust_instructions(out: &Path) -> Result<u64> {
+    let text = std::fs::read_to_string(out).context("cannot read the callgrind output")?;
+    let costs = callgrind::costs(&text)?;
     // Only the name of a Rust function has a path.
     let included = costs.iter().filter(|(function, _)| function.contains("::"));
     let total = included.map(|(_, cost)| cost).sum();
-    ensure!(
-        total > 0,
-        "callgrind counted no instructions in {}",
-        binary.display()
-    );
+    ensure!(total > 0, "callgrind counted no instructions");
     Ok(total)
 }
 
@@ -285,7 +301,8 @@ mod tests {
     fn baseline_covers_exactly_the_defined_cases() {
         let counts = read(Path::new(BASELINE_PATH)).unwrap();
         let names: Vec<_> = counts.instructions.keys().map(String::as_str).collect();
-        let mut cases = CASES.map(|(name, ..)| name);
+        let mut cases = Vec::from(CASES.map(|(name, ..)| name));
+        cases.push(WHOLE_REQUEST);
         cases.sort_unstable();
         assert_eq!(names, cases);
     }

@@ -55,6 +55,9 @@ pub(crate) struct WaypointArgs {
     /// Also measure the linkerd2-proxy of $LINKERD_PROXY; skips the cases with many routes and high concurrency
     #[arg(long, conflicts_with_all = ["plugin", "routes", "crowd"])]
     linkerd: bool,
+    /// Also measure calls that skip the waypoint, and that the server's ztunnel sends through it
+    #[arg(long, conflicts_with = "baseline")]
+    detour: bool,
 }
 
 /// Runs the benchmark and prints the results. Returns whether there was no error and no regression from the baseline.
@@ -72,12 +75,14 @@ pub(super) fn run(args: &WaypointArgs, environment: &Environment) -> Result<bool
         plugin: args.plugin.as_ref().map(absolute).transpose()?,
         baseline: args.baseline.as_ref().map(absolute).transpose()?,
         has_linkerd: args.linkerd,
+        has_detour: args.detour,
         jwks: None,
     };
     let contestants = 1
         + usize::from(envoy.is_some())
         + usize::from(args.baseline.is_some())
-        + usize::from(args.linkerd);
+        + usize::from(args.linkerd)
+        + usize::from(args.detour);
     let minutes = (args.estimate(contestants).as_secs_f64() / 60.0).ceil();
     eprintln!(
         "measuring {contestants} contestant(s), {} rounds: this takes about {minutes} min",

@@ -127,13 +127,11 @@ async fn install(
         installed.records = desired.records.clone();
     }
     for node in nodes.iter().copied() {
-        let routes = match ipam {
+        let mut routes = match ipam {
             Some(_) => desired.for_announcing_node(node.name()),
-            None => NodeRoutes {
-                routes: desired.routes.clone(),
-                ..NodeRoutes::default()
-            },
+            None => desired.with_host_ports(node),
         };
+        desired.add_node_ports(node, &mut routes);
         let current = installed.nodes.entry(node).or_default();
         if *current == routes {
             continue;

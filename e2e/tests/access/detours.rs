@@ -5,6 +5,9 @@ use anyhow::{Result, ensure};
 use e2e::handle::{HANG_TIMEOUT, eventually, every_attempt};
 use e2e::topology::Node;
 use e2e::workloads::traffic::{Outcome, Report};
+use jsonwebtoken::jwk::Jwk;
+use jsonwebtoken::{Algorithm, EncodingKey, Header};
+use serde_json::json;
 
 use super::lab;
 use super::model::{Action, Policy, Rule, Source, TARGET_PORT};
@@ -78,7 +81,60 @@ spec:
 }
 
 #[test]
-fn a_gateway_recovers_when_one_of_two_guards_is_deleted() -> Result<()> {
+fn a_detour_is_counted_as_the_one_connection_that_takes_it() -> Result<()> {
+    guard(&mut site())?;
+    let metrics = lab().traffic("node-b", &["get", "127.0.0.1:15020", "/metrics"])?;
+    let metrics = metrics.response.unwrap_or_default();
+    let series = |source: &str, destination: &str| {
+        let labels = [
+            "istio_tcp_sent_bytes_total{".to_owned(),
+            format!(r#"source_workload="{source}""#),
+            format!(r#"destination_workload="{destination}""#),
+        ];
+        let has_labels = |line: &&str| labels.iter().all(|label| line.contains(label));
+        metrics.lines().filter(has_labels).count()
+    };
+    ensure!(
+        series("legacy", "api") > 0 && series("api", "wp") == 0,
+        "{metrics}"
+    );
+    Ok(())
+}
+
+#[test]
+fn a_pods_policy_sees_the_tokens_that_its_waypoint_verifies() -> Result<()> {
+    let pem = rcgen::KeyPair::generate_for(&rcgen::PKCS_ECDSA_P256_SHA256)?.serialize_pem();
+    let key = EncodingKey::from_ec_pem(pem.as_bytes())?;
+    let keys = json!({"keys": [Jwk::from_encoding_key(&key, Algorithm::ES256)?]});
+    let claims = json!({"iss": "login", "sub": "ann", "exp": u32::MAX});
+    let token = jsonwebtoken::encode(&Header::new(Algorithm::ES256), &claims, &key)?;
+
+    let mut site = site();
+    site.apply(&open_mesh())?;
+    lab().apply(&format!(
+        "{{apiVersion: security.istio.io/v1, kind: RequestAuthentication, metadata: {{name: token, namespace: site}},
+ spec: {{targetRefs: [{{group: gateway.networking.k8s.io, kind: Gateway, name: wp}}], jwtRules: [{{issuer: login, jwks: '{keys}'}}]}}}}
+---
+{{apiVersion: security.istio.io/v1, kind: AuthorizationPolicy, metadata: {{name: token, namespace: site}},
+ spec: {{selector: {{matchLabels: {{app: api}}}}, rules: [{{from: [{{source: {{requestPrincipals: [login/ann]}}}}]}}]}}}}"
+    ))?;
+    let target = lab().v4(SERVER, TARGET_PORT)?.to_string();
+    let header = format!("authorization: Bearer {token}");
+    eventually("only the token is admitted", HANG_TIMEOUT, || {
+        for from in CALLERS {
+            let with_token = lab().traffic(from, &["get", &target, "--header", &header])?;
+            let outcomes = [with_token.outcome, at_pod(from, "/")?.outcome];
+            let expected = [Outcome::Done, Outcome::Failed("status 403".to_owned())];
+            ensure!(outcomes == expected, "{from}: {outcomes:?}");
+        }
+        Ok(())
+    })?;
+    lab().delete("authorizationpolicy", "site/token")?;
+    lab().delete("requestauthentication", "site/token")
+}
+
+#[test]
+fn a_gateway_loses_no_request_when_one_of_two_guards_is_deleted() -> Result<()> {
     const CANARY: &str = "
 {apiVersion: v1, kind: Service, metadata: {name: later, namespace: site, labels: {istio.io/use-waypoint: wp}},
  spec: {selector: {app: api}, ports: [{name: http, port: 80, targetPort: 8080}]}}
@@ -111,7 +167,19 @@ fn a_gateway_recovers_when_one_of_two_guards_is_deleted() -> Result<()> {
     // The gateway keeps the connection on which the waypoint has denied its requests.
     lab().apply(CANARY)?;
     wait_for(false)?;
+    let at_waypoint =
+        || lab().traffic(&WAYPOINT.pod(), &["get", "127.0.0.1:15000", "/config_dump"]);
     lab().delete("service", "site/later")?;
+    eventually("the waypoint has lost the Service", HANG_TIMEOUT, || {
+        let dump = at_waypoint()?;
+        ensure!(dump.response.is_some_and(|it| !it.contains("later.site")));
+        Ok(())
+    })?;
+    every_attempt(|| {
+        let report = lab().traffic("external", &["get", &gateway, "/"])?;
+        ensure!(report.is_done(), "{report:?}");
+        Ok(())
+    })?;
     wait_for(true)?;
     lab().delete("authorizationpolicy", "site/later")
 }

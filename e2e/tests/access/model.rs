@@ -71,6 +71,8 @@ pub(super) struct Call {
     pub service: Option<&'static str>,
     /// Whether a ztunnel captures it at its source, and so would send it to that Service's waypoint.
     pub is_captured: bool,
+    /// Whether that waypoint is in another cluster, which has none of the policies.
+    pub waypoint_lacks_policies: bool,
     pub pod_port: u16,
     pub path: &'static str,
 }
@@ -178,7 +180,9 @@ impl Mesh {
             .iter()
             .find(|it| Some(it.name) == call.service);
         if let Some(service) = called.filter(|it| it.has_waypoint && call.is_captured) {
-            let (policies, view) = (self.policies_of(service), at(service.port));
+            let mut policies = self.policies_of(service);
+            policies.retain(|_| !call.waypoint_lacks_policies);
+            let view = at(service.port);
             if !allow(&policies, view) {
                 return Verdict::Refused;
             }
@@ -187,7 +191,7 @@ impl Mesh {
             let allowing = matching(&policies, Action::Allow, view);
             at_pod.allowed_by_source = Some(allowing.iter().any(names_source));
             if service.selects_pod && !enforced(&service.policies).is_empty() {
-                guards.clear();
+                guards.retain(|it| call.waypoint_lacks_policies && it.name == service.name);
             }
         }
 

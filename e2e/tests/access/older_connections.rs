@@ -41,6 +41,9 @@ fn they_go_on_while_they_are_allowed_and_are_listed_until_they_end() -> Result<(
     let (denied_later, allowed) = (hold("outside/legacy")?, hold("external")?);
     lab().label("namespace", "data", &["istio.io/dataplane-mode=ambient"])?;
     wait_for_count(2)?;
+    let edges = lab().ambient(&["edges", "--namespace", "data"])?.stdout;
+    let is_listed = |line: &str| line.starts_with("legacy") && line.contains(" no ");
+    ensure!(edges.lines().any(is_listed), "{edges}");
 
     lab().apply(DENY_OUTSIDE)?;
     let report = denied_later.wait_closed(HANG_TIMEOUT)?;

@@ -1,20 +1,24 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Fixture: a namespace with a server, a waypoint and an ingress gateway. Its Services and policies are a [`Mesh`].
 
+use std::collections::BTreeMap;
 use std::net::IpAddr;
 use std::sync::{LazyLock, Mutex, MutexGuard, PoisonError};
 
 use anyhow::Result;
+use e2e::handle::Lab;
 use e2e::handle::waypoints::Waypoint;
 use e2e::harness::ingress::Ingress;
-use e2e::topology::Node;
+use e2e::topology::{Cluster, Node};
 use serde_json::{Value, json};
 
-use super::lab;
 use super::model::{Action, Mesh, Policy, Rule, Service, Source, TARGET_PORT};
 
 pub(super) const SERVER: &str = "site/api";
 pub(super) const LOAD_BALANCER: &str = "10.77.3.20";
+pub(super) const NODE_PORT: u16 = 30080;
+/// The server's.
+pub(super) const HOST_PORT: u16 = 18080;
 pub(super) const WAYPOINT: Waypoint = Waypoint {
     namespace: "site",
     name: "wp",
@@ -23,9 +27,21 @@ pub(super) const WAYPOINT: Waypoint = Waypoint {
     vip_suffix: 70,
 };
 
-const MANIFEST: &str = r#"
+/// In each cluster.
+const NAMESPACE: &str = r#"
 {apiVersion: v1, kind: Namespace, metadata: {name: site, labels: {istio.io/dataplane-mode: ambient}}}
 ---
+apiVersion: gateway.networking.k8s.io/v1
+kind: HTTPRoute
+metadata: {name: routed, namespace: site}
+spec:
+  parentRefs: [{group: "", kind: Service, name: routed}]
+  rules: [{backendRefs: [{name: side, port: 81}]}]
+---
+"#;
+
+/// In the last cluster.
+const PODS: &str = "
 {apiVersion: v1, kind: ServiceAccount, metadata: {name: peer, namespace: site}}
 ---
 apiVersion: v1
@@ -33,7 +49,11 @@ kind: Pod
 metadata: {name: api, namespace: site, labels: {app: api}}
 spec:
   nodeName: node-b
-  containers: [{name: app, image: culvert/app, readinessProbe: {httpGet: {path: /healthz, port: 8080}}}]
+  containers:
+  - name: app
+    image: culvert/app
+    ports: [{containerPort: 8080, hostPort: 18080}]
+    readinessProbe: {httpGet: {path: /healthz, port: 8080}}
 ---
 apiVersion: v1
 kind: Pod
@@ -42,7 +62,10 @@ spec:
   nodeName: node-b
   serviceAccountName: peer
   containers: [{name: app, image: culvert/app, readinessProbe: {httpGet: {path: /healthz, port: 8080}}}]
----
+";
+
+/// In the first cluster.
+const GATEWAY: &str = "
 apiVersion: gateway.networking.k8s.io/v1
 kind: Gateway
 metadata: {name: edge, namespace: site}
@@ -54,36 +77,45 @@ metadata: {name: edge, namespace: site}
 spec:
   parentRefs: [{name: edge}]
   rules: [{backendRefs: [{name: front, port: 80}]}]
----
-apiVersion: gateway.networking.k8s.io/v1
-kind: HTTPRoute
-metadata: {name: routed, namespace: site}
-spec:
-  parentRefs: [{group: "", kind: Service, name: routed}]
-  rules: [{backendRefs: [{name: side, port: 81}]}]
----
-"#;
+";
 
 pub(super) struct Site {
+    pub lab: &'static Lab,
+    /// All have the same Services, and a waypoint.
+    clusters: &'static [Cluster],
     pub gateway: IpAddr,
-    /// The names of the AuthorizationPolicies that exist.
-    policies: Vec<String>,
+    /// The names of the AuthorizationPolicies that exist, by cluster.
+    policies: BTreeMap<String, Vec<String>>,
 }
 
 /// The site, for one test at a time.
 pub(super) fn site() -> MutexGuard<'static, Site> {
-    static SITE: LazyLock<Mutex<Site>> = LazyLock::new(|| Mutex::new(deploy().expect("the site")));
+    static SITE: LazyLock<Mutex<Site>> =
+        LazyLock::new(|| Mutex::new(deploy(super::lab(), &[Cluster::First]).expect("the site")));
     SITE.lock().unwrap_or_else(PoisonError::into_inner)
 }
 
-fn deploy() -> Result<Site> {
-    lab().apply(&(MANIFEST.to_owned() + &WAYPOINT.manifest()))?;
-    for pod in [SERVER, "site/peer", "site/wp"] {
-        lab().wait_ready(pod)?;
+pub(super) fn deploy(lab: &'static Lab, clusters: &'static [Cluster]) -> Result<Site> {
+    for cluster in clusters {
+        let waypoint = Waypoint {
+            node: cluster.node(),
+            ..WAYPOINT
+        };
+        let lab = lab.in_cluster(*cluster);
+        lab.apply(&(NAMESPACE.to_owned() + &waypoint.manifest()))?;
+        lab.wait_ready(&waypoint.pod())?;
+    }
+    let last = lab.in_cluster(clusters[clusters.len() - 1]);
+    last.apply(PODS)?;
+    lab.apply(GATEWAY)?;
+    for pod in [SERVER, "site/peer"] {
+        last.wait_ready(pod)?;
     }
     Ok(Site {
-        gateway: Ingress::wait(lab(), "site", "edge")?.address,
-        policies: Vec::new(),
+        lab,
+        clusters,
+        gateway: Ingress::wait(lab, "site", "edge")?.address,
+        policies: BTreeMap::new(),
     })
 }
 
@@ -110,8 +142,16 @@ pub(super) fn open_mesh() -> Mesh {
 }
 
 impl Site {
-    /// Replaces the Services and policies. Returns their manifest.
+    pub(super) fn has_other_cluster(&self) -> bool {
+        self.clusters.len() > 1
+    }
+
+    /// Replaces the Services and policies in the server's cluster. Returns their manifest.
     pub(super) fn apply(&mut self, mesh: &Mesh) -> Result<String> {
+        self.apply_in(self.clusters[self.clusters.len() - 1], mesh)
+    }
+
+    pub(super) fn apply_in(&mut self, cluster: Cluster, mesh: &Mesh) -> Result<String> {
         let waypoint =
             json!({"group": "gateway.networking.k8s.io", "kind": "Gateway", "name": "wp"});
         let mut targets = vec![
@@ -137,11 +177,11 @@ impl Site {
             }
         }
         let manifest = Vec::from_iter(objects.iter().map(Value::to_string)).join("\n---\n");
-        lab().apply(&manifest)?;
-        for name in std::mem::replace(&mut self.policies, names) {
-            if !self.policies.contains(&name) {
-                lab().delete("authorizationpolicy", &format!("site/{name}"))?;
-            }
+        let lab = self.lab.in_cluster(cluster);
+        lab.apply(&manifest)?;
+        let before = self.policies.insert(cluster.id().to_owned(), names.clone());
+        for name in before.iter().flatten().filter(|it| !names.contains(it)) {
+            lab.delete("authorizationpolicy", &format!("site/{name}"))?;
         }
         Ok(manifest)
     }
@@ -159,11 +199,13 @@ fn service(service: &Service) -> Value {
     if service.name == "front" {
         spec["type"] = "LoadBalancer".into();
         spec["loadBalancerIP"] = LOAD_BALANCER.into();
+        spec["ports"][0]["nodePort"] = NODE_PORT.into();
     }
     let waypoint = if service.has_waypoint { "wp" } else { "none" };
+    let labels = json!({"istio.io/use-waypoint": waypoint, "istio.io/global": "true"});
     json!({
         "apiVersion": "v1", "kind": "Service", "spec": spec,
-        "metadata": {"namespace": "site", "name": service.name, "labels": {"istio.io/use-waypoint": waypoint}},
+        "metadata": {"namespace": "site", "name": service.name, "labels": labels},
     })
 }
 

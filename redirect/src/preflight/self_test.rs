@@ -8,6 +8,7 @@ use std::collections::BTreeMap;
 use std::io;
 use std::net::{IpAddr, Ipv4Addr, Ipv6Addr, SocketAddr, TcpListener, TcpStream, UdpSocket};
 use std::os::fd::{AsFd, AsRawFd};
+use std::path::Path;
 use std::time::{Duration, Instant};
 
 use capture::Netns;
@@ -22,6 +23,7 @@ use crate::rules::model::Family;
 use crate::rules::plan::{
     Dns, Families, HostOptions, Inbound, PodOptions, Skipped, Syns, Udp, pod_plan,
 };
+use crate::rules::pods_cgroup::PodsCgroup;
 use crate::rules::probes::{ProbeKey, ProbeMode, ProbeOptions};
 use crate::rules::program;
 
@@ -160,6 +162,22 @@ fn relay(pod: &Netns, port: u16, client: &UdpSocket, server: &UdpSocket) -> io::
 /// # Errors
 /// The kernel's error, or how the probe was misrouted.
 pub(crate) fn probe(mode: ProbeMode) -> Result<(), String> {
+    call_probe_port(mode, None)
+}
+
+/// Finds the cgroup of the node's pods, and checks that a connection of this pod then passes for no probe. `None` outside a pod.
+///
+/// # Errors
+/// What the node lacks for that.
+pub(crate) fn pods_cgroup(host_root: &Path) -> Result<Option<PodsCgroup>, String> {
+    let cgroup = PodsCgroup::find(host_root).map_err(|error| error.to_string())?;
+    if cgroup.is_some() {
+        call_probe_port(ProbeMode::Tagged, cgroup.clone())?;
+    }
+    Ok(cgroup)
+}
+
+fn call_probe_port(mode: ProbeMode, pods_cgroup: Option<PodsCgroup>) -> Result<(), String> {
     const UID: &str = "canary";
     let family = Family::V4;
     let (node, pod) = create_namespaces().map_err(|error| error.to_string())?;
@@ -167,6 +185,7 @@ pub(crate) fn probe(mode: ProbeMode) -> Result<(), String> {
     let host = HostOptions {
         families: Families::V4,
         probe_key: (mode == ProbeMode::Tagged).then(|| ProbeKey::new(&[0; 32])),
+        pods_cgroup,
         ..HostOptions::default()
     };
     let mut options = PodOptions::for_pod(&BTreeMap::new(), host.families, Dns::Untouched);
@@ -183,8 +202,14 @@ pub(crate) fn probe(mode: ProbeMode) -> Result<(), String> {
         handle.route().add(default_route.build()).execute().await
     })?;
 
+    let probed = SocketAddr::new(pod_ip(family), APP_PORT);
+    if host.pods_cgroup.is_some() {
+        let proxy = listen(&pod, PLAINTEXT_PORT, Some(PACKET_MARK.value))?;
+        return check_redirected(&node, probed, &proxy);
+    }
+
     let application = listen(&pod, APP_PORT, None)?;
-    let _client = connect(&node, SocketAddr::new(pod_ip(family), APP_PORT))?;
+    let _client = connect(&node, probed)?;
     let source = match mode {
         ProbeMode::Rewritten => host.probe_sources.for_family(family),
         ProbeMode::Tagged => node_ip(family),

@@ -259,7 +259,9 @@ pub fn apply_host(
     pods: &ProbedPods,
 ) -> Result<ApplyOutcome, ProgramError> {
     let tables = plan::host_plan(options, pods);
+    let cgroup = options.pods_cgroup.clone();
     in_netns(netns, move || {
+        cgroup.map_or(Ok(()), |cgroup| cgroup.enter_namespace())?;
         Ok(nftables::apply(&tables, &[NAT_TABLE, TAG_TABLE])?)
     })
 }

@@ -768,6 +768,29 @@ fn neither_another_pods_tag_nor_another_user_of_the_node_passes_as_a_probe() {
 }
 
 #[test]
+fn a_socket_in_the_cgroup_of_pods_does_not_pass_as_a_probe() {
+    let mounts = ["/sys/fs/cgroup/unified", "/sys/fs/cgroup"].map(std::fs::metadata);
+    let root = mounts.into_iter().flatten().next().unwrap();
+    let own = std::os::unix::fs::MetadataExt::ino(&root);
+    for id in [own, u64::MAX] {
+        let (mut host, probes) = tagging();
+        host.pods_cgroup = Some(redirect::rules::pods_cgroup::PodsCgroup {
+            id,
+            namespace: None,
+        });
+        let (pair, members) = probed_pod(probes, "uid-1");
+        let apply = || program::apply_host(&pair.node, &host, &members).unwrap();
+        assert_eq!(
+            [apply(), apply()],
+            [ApplyOutcome::Installed, ApplyOutcome::Unchanged]
+        );
+
+        let (server, proxy) = (application(&pair.pod, 8080), proxy(&pair.pod, 15006));
+        assert_probes_reach(&pair, if id == own { &proxy } else { &server }, node_ip);
+    }
+}
+
+#[test]
 fn probes_pass_from_configured_source_addresses() {
     let sources = ProbeSources {
         v4: "169.254.9.9".parse().unwrap(),

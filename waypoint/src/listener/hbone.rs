@@ -304,8 +304,10 @@ pub(crate) struct DetourRequest {
 
 impl DetourRequest {
     pub(crate) fn of(request: &ConnectRequest) -> Option<Self> {
-        Some(Self {
-            checks: Checks::decode(request.checks.as_ref()?),
+        let checks = Checks::decode(request.checks.as_ref()?);
+        // A waypoint on another network cannot tell whether it calls a pod or a waypoint.
+        checks.remote_guards.is_none().then(|| Self {
+            checks,
             caller: request.caller.clone(),
             caller_address: request.caller_address,
         })

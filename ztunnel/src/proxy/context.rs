@@ -419,6 +419,7 @@ impl PodContext {
             destination,
             service: None,
             protocol: Protocol::Tcp,
+            is_detour: false,
             security: authenticated.map_or(Security::Unknown, |(_, security)| security),
         }
     }

@@ -28,7 +28,7 @@ use super::context::PodContext;
 use super::judge::{Detour, pick_instance};
 use super::outbound::{OpenConnection, PodDialer, Upstream, labels};
 use crate::failure::Failure;
-use crate::telemetry::{ConnectionInfo, PeerLabels, Security};
+use crate::telemetry::{ConnectionInfo, ConnectionLabels, PeerLabels, Security};
 
 /// How many pods of a waypoint are tried.
 const MAX_ATTEMPTS: usize = 3;
@@ -52,7 +52,10 @@ impl Detour {
         let source = SocketAddr::new(destination.ip(), 0);
         let peer = PeerLabels::with_identity_of(&waypoint);
         let info = ConnectionInfo {
-            labels: labels(workload, peer, None, Security::MutualTls),
+            labels: ConnectionLabels {
+                is_detour: true,
+                ..labels(workload, peer, None, Security::MutualTls)
+            },
             source,
             destination: to,
             authority: Some(destination.into()),

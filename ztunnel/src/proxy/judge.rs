@@ -201,6 +201,12 @@ impl<'a> Arrival<'a> {
         }
     }
 
+    /// Whether the peer is a waypoint that does not know this cluster's policies.
+    fn is_from_other_cluster(&self) -> bool {
+        let checks = self.claims.and_then(|claims| claims.checks.as_ref());
+        checks.is_some_and(|checks| checks.remote_guards.is_some())
+    }
+
     fn may_take_detour(&self) -> bool {
         self.attrs.protocol == Protocol::Tcp && self.workload.proxy_role.is_none()
     }
@@ -213,7 +219,9 @@ impl<'a> Arrival<'a> {
             if has_request_rules && claims.rules == policies.request_rules_digest() {
                 return (decide(&policies.clone().without_request_rules()), false);
             }
-            return (decide(policies), false);
+            if !self.is_from_other_cluster() {
+                return (decide(policies), false);
+            }
         }
 
         let strict = decide(policies);
@@ -330,9 +338,7 @@ impl<'a> Arrival<'a> {
         if !self.is_ready(&waypoint) {
             return Err(refusal("the waypoint has no ready pod"));
         }
-        if checks.ports.is_empty() {
-            checks.ports.push(self.own_port());
-        }
+        checks.tokens_of = checks.ports.is_empty().then(|| self.own_port());
         let (caller, caller_address) = self.caller();
         Ok(Some(Box::new(Detour {
             waypoint,
@@ -367,7 +373,8 @@ impl<'a> Arrival<'a> {
             cause: Box::new(Cause::new(code, mesh::policy_object(key))),
         };
         // The waypoint learns of the guard at about the same time, and then opens another connection.
-        if self.claims.is_some() && self.connection.caller.is_none_or(|it| it.ip.is_none()) {
+        let lacks_caller = self.connection.caller.is_none_or(|it| it.ip.is_none());
+        if self.claims.is_some() && lacks_caller && !self.is_from_other_cluster() {
             let text = format!(
                 "{} guards the port, and the waypoint has not named its caller",
                 title(key)

@@ -419,6 +419,7 @@ pub(super) fn labels(
         service: service.map(Into::into),
         security,
         protocol: network_policy::Protocol::Tcp,
+        is_detour: false,
     }
 }
 

@@ -227,6 +227,7 @@ impl PlaintextClient<'_> {
                     destination: PeerLabels::with_identity_of(workload),
                     service,
                     security: Security::Unknown,
+                    is_detour: false,
                     protocol,
                 },
                 source: peer,

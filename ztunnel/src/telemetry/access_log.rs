@@ -63,7 +63,7 @@ macro_rules! access_line {
                 dst.identity = ends.destination_identity(),
                 dst.cluster = non_empty(&to.standard.cluster),
                 direction = ends.labels.reporter.direction(),
-                transport = ends.labels.security.transport(),
+                transport = ends.labels.transport(),
                 protocol = ends.labels.other_protocol(),
                 $($name = $value,)*
             },

@@ -53,14 +53,6 @@ impl Security {
         }
     }
 
-    /// The access log's `transport` field, set only if the addresses alone would be misleading.
-    pub(super) fn transport(self) -> Option<&'static str> {
-        match self {
-            Self::SameNode => Some("same-node"),
-            Self::MutualTls | Self::Unknown => None,
-        }
-    }
-
     /// Whether both identities are authenticated.
     pub(crate) fn is_authenticated(self) -> bool {
         match self {
@@ -129,12 +121,23 @@ pub(crate) struct ConnectionLabels {
     pub security: Security,
     /// A UDP flow counts as a connection.
     pub protocol: Protocol,
+    /// Whether it is a leg of a detour. Only the connection that takes the detour is counted, apart from failures.
+    pub is_detour: bool,
 }
 
 impl ConnectionLabels {
     /// `None` for TCP, which Istio's logs do not name.
     pub(super) fn other_protocol(&self) -> Option<&'static str> {
         (self.protocol == Protocol::Udp).then_some("udp")
+    }
+
+    /// The access log's `transport` field, set only if the addresses alone would be misleading.
+    pub(super) fn transport(&self) -> Option<&'static str> {
+        match self.security {
+            _ if self.is_detour => Some("detour"),
+            Security::SameNode => Some("same-node"),
+            Security::MutualTls | Security::Unknown => None,
+        }
     }
 
     /// The source identity, if it is authenticated.

@@ -225,6 +225,7 @@ mod tests {
         };
         ConnectionLabels {
             protocol: network_policy::Protocol::Tcp,
+            is_detour: false,
             reporter: Reporter::Source,
             source: peer("web"),
             destination: peer("cart"),

@@ -30,6 +30,7 @@ fn connection_info(reporter: Reporter) -> ConnectionInfo {
     ConnectionInfo {
         labels: ConnectionLabels {
             protocol: network_policy::Protocol::Tcp,
+            is_detour: false,
             reporter,
             source: peer("web"),
             destination: peer("cart"),

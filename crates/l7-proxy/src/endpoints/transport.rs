@@ -123,6 +123,9 @@ pub struct NetworkGateway {
     pub request: GatewayRequest,
     /// Empty unless the gateway's address is a host name.
     pub gateway_host: Arc<str>,
+    /// As in a [tunnel](UpstreamTransport::Tunnel), for the peer behind the gateway. An address means nothing on its network.
+    pub caller: Option<SpiffeId>,
+    pub checks: Option<Arc<mesh::guard::Checks>>,
 }
 
 /// The context needed to determine an endpoint's location and transport.
@@ -352,6 +355,8 @@ impl TransportResolver<'_> {
                 endpoint: workload.remote_name.clone(),
             },
             gateway_host: Arc::clone(&hop.workload.hostname),
+            caller: None,
+            checks: None,
         };
         Ok(PickedEndpoint {
             workload: workload.clone(),

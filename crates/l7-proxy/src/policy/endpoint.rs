@@ -71,10 +71,14 @@ pub(crate) fn checks(
 
 /// The connection `to_pod` as the guards of a detour see it: the first one's view, with those of the others.
 pub(crate) fn detour_views(to_pod: &ConnectionAttrs, detour: &Detour) -> ConnectionAttrs {
-    let ports = detour.checks.ports.iter().zip(&detour.services);
+    let ports = detour.checks.views().zip(&detour.services);
     let mut views = ports.map(|(checked, service)| {
         let mut view = to_pod.clone();
-        view.detour = Some(Box::default());
+        let is_for_tokens = detour.checks.tokens_of.as_ref() == Some(checked);
+        view.detour = Some(Box::new(DetourAttrs {
+            selecting: is_for_tokens.then(Vec::new),
+            ..DetourAttrs::default()
+        }));
         view.service.clone_from(&checked.service);
         view.destination.set_port(checked.port);
         if let Some(service) = service.as_ref().filter(|service| !service.vips.is_empty()) {
@@ -84,24 +88,36 @@ pub(crate) fn detour_views(to_pod: &ConnectionAttrs, detour: &Detour) -> Connect
         view
     });
 
-    let first = views.next().expect("broken invariant: a detour has a port");
+    let mut first = views.next().expect("broken invariant: a detour has a port");
     let mut further = Vec::from_iter(views);
     if !detour.checks.selecting.is_empty() {
         further.push(ConnectionAttrs {
             detour: Some(Box::new(DetourAttrs {
-                selecting: detour.checks.selecting.clone(),
-                further: Vec::new(),
+                selecting: Some(detour.checks.selecting.clone()),
+                ..DetourAttrs::default()
             })),
             ..to_pod.clone()
         });
     }
-    ConnectionAttrs {
-        detour: Some(Box::new(DetourAttrs {
-            selecting: Vec::new(),
-            further,
-        })),
-        ..first
-    }
+    let attrs = first.detour.get_or_insert_default();
+    attrs.further = further;
+    attrs.pod = Some(to_pod.destination.ip());
+    first
+}
+
+/// Whether a detour has a view that no longer guards its pod, or is no longer served here.
+pub(crate) fn is_outdated(xds: &XdsState, local: &LocalInfo, detour: &ConnectionAttrs) -> bool {
+    let ip = detour.detour.as_ref().and_then(|it| it.pod);
+    let pod = ip.and_then(|ip| xds.mesh.workload_by_ip(&local.network, ip));
+    let is_guard = |view: &ConnectionAttrs| {
+        let mut guards = pod.into_iter().flat_map(|pod| xds.mesh.guards(pod));
+        view.detour
+            .as_ref()
+            .is_some_and(|it| it.selecting.is_some())
+            || guards.any(|(_, guard)| guard.service == view.service)
+    };
+    let mut views = detour.views();
+    !views.all(|view| is_guard(view) && EffectivePolicies::of(xds, view).is_ok())
 }
 
 /// What the endpoint's policies need to know of a request's caller.
@@ -124,11 +140,33 @@ pub(crate) fn caller_need(
 
 /// Puts the checks, and as much of the caller as is needed, into the endpoint's tunnel.
 pub(crate) fn report(
+    xds: &XdsState,
+    local: &LocalInfo,
     client: InboundCaller<'_>,
     made: Option<&Arc<Checks>>,
     need: CallerNeed,
     endpoint: &mut ResolvedEndpoint,
 ) {
+    // The policies of another cluster are not known here, so they may need anything.
+    let cluster = &endpoint.workload.cluster_id;
+    let is_remote = !cluster.is_empty() && *cluster != local.cluster_id
+        || matches!(endpoint.transport, UpstreamTransport::Gateway(_));
+    let remote = made.filter(|_| is_remote);
+    let remote = remote.map(|made| Arc::new(made.for_other_cluster(&xds.mesh)));
+    let need = if remote.is_some() {
+        CallerNeed::Address
+    } else {
+        need
+    };
+    if let UpstreamTransport::Gateway(gateway) = &mut endpoint.transport
+        && remote.is_some()
+    {
+        let gateway = Arc::make_mut(gateway);
+        gateway.caller = client.identity.cloned();
+        gateway.checks = remote;
+        return;
+    }
+
     let UpstreamTransport::Tunnel {
         caller,
         caller_address,
@@ -138,7 +176,7 @@ pub(crate) fn report(
     else {
         return;
     };
-    *checks = made.cloned();
+    *checks = remote.or_else(|| made.cloned());
     if need == CallerNeed::Nothing && caller_address.is_none() {
         return;
     }

@@ -574,7 +574,7 @@ impl Forwarder<'_> {
                 .as_ref()
                 .filter(|_| xds.listeners.is_none());
             let need = endpoint::caller_need(&xds, local, checks.map(|it| &**it), chosen);
-            endpoint::report(caller, checks, need, chosen);
+            endpoint::report(&xds, local, caller, checks, need, chosen);
         }
 
         let port = chosen.address.port();

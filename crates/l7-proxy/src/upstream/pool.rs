@@ -72,14 +72,14 @@ impl ConnectionKey {
 impl Hash for ConnectionKey {
     fn hash<H: Hasher>(&self, state: &mut H) {
         self.address.hash(state);
-        if let UpstreamTransport::Tunnel {
-            caller,
-            caller_address,
-            ..
-        } = &self.transport
-        {
-            caller.hash(state);
-            caller_address.hash(state);
+        match &self.transport {
+            UpstreamTransport::Tunnel {
+                caller,
+                caller_address,
+                ..
+            } => (caller, caller_address).hash(state),
+            UpstreamTransport::Gateway(gateway) => gateway.caller.hash(state),
+            _ => {}
         }
         self.proxy_header.hash(state);
         self.version.hash(state);

@@ -74,6 +74,7 @@ fn guard(wire: wire::Guard, namespace: &str) -> Guard {
         policies: wire.policies.into_iter().map(Arc::from).collect(),
         checks_all_ports: wire.checks_all_ports,
         checked_ports: wire.checked_ports.into(),
+        digest: wire.digest.try_into().ok(),
         trust_domains: wire.trust_domains.into_iter().map(Box::from).collect(),
     }
 }

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The policies that must have allowed every call to some ports of a workload.
 
+use std::num::NonZeroU64;
 use std::sync::Arc;
 
 use crate::address::NamespacedHostname;
@@ -21,6 +22,8 @@ pub struct Guard {
     /// The Service's ports for which that holds otherwise.
     pub checked_ports: Box<[u32]>,
     pub trust_domains: Box<[Box<str>]>,
+    /// Equal in clusters that have the same policies for the Service. `None` while no cluster is linked.
+    pub digest: Option<NonZeroU64>,
 }
 
 impl Guard {

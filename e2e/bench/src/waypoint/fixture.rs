@@ -23,7 +23,10 @@ use e2e::topology::{Layout, Node};
 pub(super) const MANY_ROUTES_CONNECTIONS: usize = 64;
 
 /// The contestant that runs another build of the waypoint.
-pub(super) const BASELINE: &str = "baseline";
+pub(crate) const BASELINE: &str = "baseline";
+
+/// The contestant that calls a Service without a waypoint, so that the server's ztunnel sends it through Culvert's.
+pub(super) const DETOUR: &str = "detour";
 
 const READY_TIMEOUT: Duration = Duration::from_secs(120);
 /// Maximum number of rules in one HTTPRoute.
@@ -55,6 +58,7 @@ pub(crate) struct Variants {
     /// The absolute path of the program for [`BASELINE`].
     pub(crate) baseline: Option<String>,
     pub(crate) has_linkerd: bool,
+    pub(crate) has_detour: bool,
     /// The keys of an issuer. With them, the proxies also accept the requests of `bench loads`.
     pub(crate) jwks: Option<String>,
 }
@@ -155,7 +159,8 @@ impl Fixture {
     /// Waits until every contestant routes the header value `version` and rejects `unknown`.
     fn wait_for_routes(&self, version: &str, unknown: &str) -> Result<()> {
         let matching = format!("x-version: {version}");
-        for contestant in self.contestants() {
+        // A detour passes no route.
+        for contestant in self.contestants().into_iter().filter(|it| *it != DETOUR) {
             let condition = format!("{contestant} routes {matching:?}");
             eventually(&condition, READY_TIMEOUT, || {
                 let get = |header: &str| {
@@ -190,6 +195,7 @@ impl Fixture {
             .into_iter()
             .chain(envoy)
             .chain(linkerd)
+            .chain(self.variants.has_detour.then_some(DETOUR))
             .collect()
     }
 
@@ -217,6 +223,7 @@ impl Fixture {
         match (&self.envoy, &self.linkerd, contestant) {
             (Some((envoy, _)), _, ENVOY) => envoy.pid(),
             (_, Some(sidecars), LINKERD) => Ok(sidecars.pid),
+            (.., DETOUR) => self.pid(CULVERT),
             _ => Ok(self.lab.process(&format!("bench/{contestant}"))?.pid),
         }
     }
@@ -236,7 +243,7 @@ impl Fixture {
     }
 
     /// Runs the load. Returns its result and the CPU seconds used by the contestant.
-    pub(super) fn measure(
+    pub(crate) fn measure(
         &self,
         contestant: &str,
         connections: usize,
@@ -332,6 +339,7 @@ impl Fixture {
 fn service_address(contestant: &str) -> String {
     let number = match contestant {
         ENVOY => 53,
+        DETOUR => 54,
         BASELINE => 56,
         _ => 52,
     };

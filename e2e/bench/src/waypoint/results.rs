@@ -5,7 +5,7 @@ use std::fmt::Write as _;
 
 use serde::Serialize;
 
-use super::fixture::BASELINE;
+use super::fixture::{BASELINE, DETOUR};
 use super::linkerd::LINKERD;
 use crate::comparison::{CULVERT, ENVOY, Goal, heading};
 use crate::data_path::results::{Machine, median};
@@ -64,7 +64,7 @@ impl Results {
     /// Whether Culvert had no errors and no regression from the baseline. The other goals are only reported.
     pub(super) fn passed(&self) -> bool {
         let own = self.samples.iter();
-        let own = own.filter(|sample| sample.contestant == CULVERT);
+        let own = own.filter(|sample| [CULVERT, DETOUR].contains(&&*sample.contestant));
         let errors: u64 = own.map(|sample| sample.errors).sum();
         let mut ratios = self
             .cases()
@@ -146,6 +146,13 @@ impl Results {
                 |value| value > 1.0,
             );
             add(
+                format!(
+                    "rate with a detour relative to a call through the waypoint, at least 0.5 ({title})"
+                ),
+                self.ratio((DETOUR, case), culvert, |sample| sample.rate),
+                |value| value >= 0.5,
+            );
+            add(
                 format!("p99 relative to Linkerd, below 1 ({title})"),
                 self.ratio(culvert, (LINKERD, case), |sample| sample.p99_us),
                 |value| value < 1.0,
@@ -205,7 +212,7 @@ impl Results {
         let mut text = heading(&self.machine, self.rounds, self.seconds);
         text.push_str("| connections | routes | | requests/s | CPU per 10,000 | p50 | p99 | errors |\n|---|---|---|---|---|---|---|---|\n");
         for case in self.cases() {
-            for contestant in [CULVERT, BASELINE, ENVOY, LINKERD] {
+            for contestant in [CULVERT, BASELINE, ENVOY, LINKERD, DETOUR] {
                 let median_of = |value: fn(&Sample) -> f64| {
                     median(self.samples_of(contestant, case).map(value))
                 };

@@ -12,7 +12,7 @@ use cluster::k8s_openapi::apimachinery::pkg::util::intstr::IntOrString;
 use kinds::{EndpointSlice, Pod};
 
 use super::load_balancer;
-use crate::topology::TRUST_DOMAIN;
+use crate::topology::{Node, TRUST_DOMAIN};
 use crate::workloads::dns::cluster::{Record, Records};
 
 const SERVICE_NAME: &str = "kubernetes.io/service-name";
@@ -30,6 +30,27 @@ pub(super) struct ServicePlan {
     local_only: BTreeSet<(u8, SocketAddr)>,
     /// The node of each pod address.
     nodes: BTreeMap<IpAddr, String>,
+    node_ports: Vec<PortOfNode>,
+    host_ports: Vec<PortOfNode>,
+}
+
+/// A port of a node's own address, with one of its backends.
+#[derive(Debug, Clone, Copy)]
+struct PortOfNode {
+    protocol: u8,
+    port: u16,
+    backend: SocketAddr,
+}
+
+impl PortOfNode {
+    /// Returns the key of its route.
+    fn add_to(self, node: Node, routes: &mut Routes) -> (u8, SocketAddr) {
+        let [v4, v6] = node.uplink().both();
+        let ip = if self.backend.is_ipv4() { v4 } else { v6 };
+        let key = (self.protocol, SocketAddr::new(ip, self.port));
+        routes.entry(key).or_default().insert(self.backend);
+        key
+    }
 }
 
 /// What one node does with connections to Services.
@@ -80,6 +101,7 @@ impl ServicePlan {
                 }
                 if let Object::Pod(pod) = object {
                     plan.nodes.extend(placements(pod));
+                    plan.host_ports.extend(host_ports(pod));
                 }
             }
         }
@@ -107,6 +129,27 @@ impl ServicePlan {
         }
     }
 
+    /// The routes of a node whose CNI plugin maps no ports.
+    pub(super) fn with_host_ports(&self, node: Node) -> NodeRoutes {
+        let mut routes = self.routes.clone();
+        for port in &self.host_ports {
+            if self.nodes[&port.backend.ip()] == node.name() {
+                port.add_to(node, &mut routes);
+            }
+        }
+        NodeRoutes {
+            routes,
+            ..NodeRoutes::default()
+        }
+    }
+
+    /// As with `externalTrafficPolicy: Cluster`, they lead to all backends and are masqueraded.
+    pub(super) fn add_node_ports(&self, node: Node, to: &mut NodeRoutes) {
+        for port in &self.node_ports {
+            to.masqueraded.insert(port.add_to(node, &mut to.routes));
+        }
+    }
+
     fn add(&mut self, host: &str, spec: &ServiceSpec, ingress: &[IpAddr], endpoints: &[Endpoint]) {
         if spec.type_.as_deref() == Some("ExternalName") {
             return self.record(host, spec.external_name.clone().map(Record::Alias));
@@ -123,11 +166,8 @@ impl ServicePlan {
             if !is_headless {
                 self.record_port(host, port, number, host);
             }
-            let protocol = match port.protocol.as_deref() {
-                Some("UDP") => 17,
-                Some("SCTP") => 132,
-                _ => 6,
-            };
+            let protocol = protocol_number(port.protocol.as_deref());
+            let node_port = port.node_port.and_then(|it| u16::try_from(it).ok());
             if spec.external_traffic_policy.as_deref() == Some("Local") {
                 let key = |ip: &IpAddr| (protocol, SocketAddr::new(*ip, number));
                 self.local_only.extend(ingress.iter().map(key));
@@ -140,6 +180,11 @@ impl ServicePlan {
                     continue;
                 };
                 for address in &endpoint.addresses {
+                    self.node_ports.extend(node_port.map(|port| PortOfNode {
+                        protocol,
+                        port,
+                        backend: SocketAddr::new(*address, target),
+                    }));
                     for vip in vips
                         .iter()
                         .chain(ingress)
@@ -205,6 +250,29 @@ fn placements(pod: &Pod) -> impl Iterator<Item = (IpAddr, String)> {
         .iter()
         .flat_map(|status| status.pod_ips.iter().flatten());
     addresses.filter_map(move |pod_ip| Some((pod_ip.ip.parse().ok()?, node?.clone())))
+}
+
+fn host_ports(pod: &Pod) -> impl Iterator<Item = PortOfNode> {
+    let spec = pod.spec.iter().filter(|it| it.host_network != Some(true));
+    let containers = spec.flat_map(|spec| &spec.containers);
+    let ports = containers.flat_map(|container| container.ports.iter().flatten());
+    ports.flat_map(move |port| {
+        placements(pod).filter_map(move |(ip, _)| {
+            Some(PortOfNode {
+                protocol: protocol_number(port.protocol.as_deref()),
+                port: port.host_port?.try_into().ok()?,
+                backend: SocketAddr::new(ip, port.container_port.try_into().ok()?),
+            })
+        })
+    })
+}
+
+fn protocol_number(name: Option<&str>) -> u8 {
+    match name {
+        Some("UDP") => 17,
+        Some("SCTP") => 132,
+        _ => 6,
+    }
 }
 
 fn has_family(spec: &ServiceSpec, address: IpAddr) -> bool {

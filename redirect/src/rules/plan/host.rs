@@ -10,10 +10,20 @@ use super::{Families, rule};
 use crate::rules::model::{
     Action, BaseChain, Chain, ChainKind, CmpOp, Family, Hook, Match, Table, Tag, Transport,
 };
+use crate::rules::pods_cgroup::PodsCgroup;
 use crate::rules::probes::{ProbeKey, ProbeSources};
 
 /// Separate from the NAT table, which has the name of Istio's.
 pub const TAG_TABLE: &str = "culvert-probes";
+
+/// No pod accepts it, and it keeps a SYN from being tagged or SNATed as a probe.
+const NOT_A_PROBE: Tag = Tag {
+    acknowledgment: 0,
+    urgent: 1,
+};
+
+/// A rule tries each level up to this one. The true level is not known on a node that is a container.
+const MAX_CGROUP_LEVEL: u32 = 12;
 
 /// Options for the host rules.
 #[derive(Debug, Clone)]
@@ -24,6 +34,8 @@ pub struct HostOptions {
     pub probe_sources: ProbeSources,
     /// None where probes are rewritten.
     pub probe_key: Option<ProbeKey>,
+    /// With tags, no socket of this cgroup passes as the kubelet's.
+    pub pods_cgroup: Option<PodsCgroup>,
 }
 
 impl Default for HostOptions {
@@ -33,6 +45,7 @@ impl Default for HostOptions {
             kubelet_uid: 0,
             probe_sources: ProbeSources::default(),
             probe_key: None,
+            pods_cgroup: None,
         }
     }
 }
@@ -53,8 +66,8 @@ pub fn host_plan(options: &HostOptions, pods: &ProbedPods) -> Vec<Table> {
         Some(_) => Match::Syn(Tag::NONE),
         None => Match::Transport(Transport::Tcp),
     };
+    let of_kubelet = [untagged, Match::SocketOwner(options.kubelet_uid)];
     let chains = |kind, priority, action: &dyn Fn(Family, &ProbedPod) -> Action| {
-        let of_kubelet = [untagged.clone(), Match::SocketOwner(options.kubelet_uid)];
         vec![
             Chain {
                 name: "postrouting",
@@ -64,9 +77,9 @@ pub fn host_plan(options: &HostOptions, pods: &ProbedPods) -> Vec<Table> {
                     priority,
                 }),
                 // All other packets traverse only this rule.
-                rules: vec![rule(of_kubelet, Action::Jump(PODS))],
+                rules: vec![rule(of_kubelet.clone(), Action::Jump(PODS))],
             },
-            pods_chain(options.families, pods, action),
+            pods_chain(PODS, options.families, pods, action),
         ]
     };
 
@@ -77,20 +90,51 @@ pub fn host_plan(options: &HostOptions, pods: &ProbedPods) -> Vec<Table> {
             Action::Snat(options.probe_sources.for_family(family))
         }),
     }];
-    tables.extend(options.probe_key.as_ref().map(|key| Table {
+    let Some(key) = &options.probe_key else {
+        return tables;
+    };
+
+    // Runs before SNAT. A filter chain, because it must also see retransmitted SYNs.
+    let mut chains = chains(ChainKind::Filter, -150, &|_, pod| {
+        Action::Tag(key.tag(&pod.uid))
+    });
+    if let Some(PodsCgroup { id, .. }) = options.pods_cgroup {
+        let in_cgroup = |level| rule([Match::SocketCgroup { level, id }], Action::Jump(FROM_PODS));
+        chains.extend([
+            // Runs after a Service's DNAT. Postrouting cannot match a cgroup.
+            Chain {
+                name: "output",
+                base: Some(BaseChain {
+                    kind: ChainKind::Filter,
+                    hook: Hook::Output,
+                    priority: 0,
+                }),
+                rules: vec![rule(of_kubelet, Action::Jump(CGROUPS))],
+            },
+            Chain {
+                name: CGROUPS,
+                base: None,
+                rules: (0..=MAX_CGROUP_LEVEL).map(in_cgroup).collect(),
+            },
+            pods_chain(FROM_PODS, options.families, pods, &|_, _| {
+                Action::Tag(NOT_A_PROBE)
+            }),
+        ]);
+    }
+    tables.push(Table {
         name: TAG_TABLE,
         sets: Vec::new(),
-        // Runs before SNAT. A filter chain, because it must also see retransmitted SYNs.
-        chains: chains(ChainKind::Filter, -150, &|_, pod| {
-            Action::Tag(key.tag(&pod.uid))
-        }),
-    }));
+        chains,
+    });
     tables
 }
 
 const PODS: &str = "pods";
+const CGROUPS: &str = "cgroups";
+const FROM_PODS: &str = "from-pods";
 
 fn pods_chain(
+    name: &'static str,
     families: Families,
     pods: &ProbedPods,
     action: &dyn Fn(Family, &ProbedPod) -> Action,
@@ -111,7 +155,7 @@ fn pods_chain(
         }));
     }
     Chain {
-        name: PODS,
+        name,
         base: None,
         rules,
     }

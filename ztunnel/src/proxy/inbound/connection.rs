@@ -125,6 +125,11 @@ impl InboundContext {
             Payload::Tcp => (Protocol::Tcp, self.protocol),
             Payload::Udp => (Protocol::Udp, CONNECT_UDP),
         };
+        let checks = request.checks.as_deref().map(Checks::decode).map(Arc::new);
+        let is_detour = checks.as_ref().is_some_and(|checks| checks.is_return) && {
+            let (store, network) = (pod.shared.mesh.read(), &pod.shared.settings.network);
+            route::is_trusted_waypoint(&store, &workload, network, (identity, self.peer.ip()))
+        };
         let record = pod.shared.recorder.open(
             self.worker,
             ConnectionInfo {
@@ -135,6 +140,7 @@ impl InboundContext {
                     service: service.as_deref().map(Into::into),
                     security: self.security,
                     protocol,
+                    is_detour,
                 },
                 source: self.peer,
                 destination: local_addr,
@@ -146,7 +152,7 @@ impl InboundContext {
                 caller: request.caller.clone(),
                 caller_address: request.caller_address,
                 rules: request.enforced.map(RulesDigest),
-                checks: request.checks.as_deref().map(Checks::decode).map(Arc::new),
+                checks,
             },
             ..InboundAttributes::new(
                 self.peer.ip(),

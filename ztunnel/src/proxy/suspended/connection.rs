@@ -90,6 +90,9 @@ pub(crate) struct ConnectionState {
     /// An outbound connection that passes no waypoint or gateway.
     #[prost(bool, tag = 18)]
     is_direct: bool,
+    /// A leg of a detour.
+    #[prost(bool, tag = 19)]
+    is_detour: bool,
 }
 
 /// The ends that NetworkPolicies see.
@@ -195,6 +198,7 @@ impl ConnectionState {
         Self {
             protocol: view.protocol.to_owned(),
             is_direct: view.direct_to.is_some(),
+            is_detour: labels.is_detour,
             source_address: view.src.to_string(),
             logged_destination: record.info.destination.to_string(),
             actual_destination: view.actual_dst.to_string(),
@@ -286,6 +290,7 @@ impl ConnectionState {
             }),
             security,
             protocol: network_policy::Protocol::Tcp,
+            is_detour: self.is_detour,
         };
         let original = parse_optional(self.original_destination, "original destination")?;
         Ok(SuspendedConnection {

@@ -58,16 +58,19 @@ pub(crate) fn plugins_at_waypoint(
 }
 
 /// The ports of each plugin of a target that fails closed at waypoints. An empty list stands for all ports.
-pub(crate) fn fail_closed_ports<'s>(state: &'s State, target: &TargetKey) -> Vec<&'s [u16]> {
+pub(crate) fn fail_closed_plugins<'s>(
+    state: &'s State,
+    target: &TargetKey,
+) -> Vec<(String, &'s [u16])> {
     let member = state.remote.shared.member_target(target);
-    let mut all: Vec<&[u16]> = Vec::new();
+    let mut all = Vec::new();
     for key in member.iter().chain([target]) {
         let Ok(plugins) = state.plugins.objects.targeting(key) else {
-            return vec![&[]];
+            return vec![(String::new(), &[])];
         };
-        for (_, plugin) in plugins {
+        for (id, plugin) in plugins {
             if plugin.fail_strategy != wire::FailStrategy::FailOpen {
-                all.extend(plugin.ports.as_deref());
+                all.extend(plugin.ports.as_deref().map(|ports| (id.to_string(), ports)));
             }
         }
     }

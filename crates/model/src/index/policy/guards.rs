@@ -9,6 +9,7 @@ use std::collections::BTreeSet;
 use prost::Message as _;
 use proto::security::{Action, Authorization, Guard, Scope};
 use proto::waypoint::{self as wire, PolicyAction};
+use xxhash_rust::xxh64::Xxh64;
 
 use super::authorization::policies_for;
 use super::budget::admit_whole;
@@ -17,7 +18,7 @@ use super::request_authentication::JwtRules;
 use crate::index::budget::Charges;
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{Derivation, Priority, Table, Work};
-use crate::index::plugins::chain::fail_closed_ports;
+use crate::index::plugins::chain::fail_closed_plugins;
 use crate::index::state::{Component, State};
 use crate::index::workloads::binding::bind_service;
 use crate::input::istio::authorization_policy::{Policy, whole_name};
@@ -88,7 +89,10 @@ impl Derivation for ServiceGuard {
             _ => return Some(Derived::default()),
         };
 
-        let mut enforced = Enforced::default();
+        let mut enforced = Enforced {
+            digest: state.remote.clusters.ids().next().map(|_| Xxh64::default()),
+            ..Enforced::default()
+        };
         enforced.add(state, &TargetKey::Service(name.clone()));
         let has_own_policy = !enforced.is_empty();
         if let Some(waypoint) = &waypoint
@@ -108,6 +112,7 @@ impl Derivation for ServiceGuard {
             checks_all_ports: enforced.checks_all_ports,
             checked_ports: enforced.checked_ports.into_iter().map(u32::from).collect(),
             trust_domains: trust_domains(state),
+            digest: enforced.digest.map_or(0, |it| it.digest()),
         };
         let name = guard_name(name);
         let message = Authorization {
@@ -132,6 +137,8 @@ struct Enforced {
     policies: BTreeSet<NamespacedName>,
     checks_all_ports: bool,
     checked_ports: BTreeSet<u16>,
+    /// Of their content, if a waypoint of another cluster may have to prove that it has the same.
+    digest: Option<Xxh64>,
 }
 
 impl Enforced {
@@ -139,11 +146,18 @@ impl Enforced {
         self.policies.is_empty() && !self.checks_all_ports && self.checked_ports.is_empty()
     }
 
+    fn hash(&mut self, content: impl FnOnce() -> Vec<u8>) {
+        if let Some(digest) = &mut self.digest {
+            digest.update(&content());
+        }
+    }
+
     fn add(&mut self, state: &State, target: &TargetKey) {
         for policy in policies_for(state, target)
             .into_iter()
             .filter(|it| is_enforced(it))
         {
+            self.hash(|| policy.encode_length_delimited_to_vec());
             let name = NamespacedName::new(&*policy.namespace, &*policy.name);
             match state.policy.authorizations.get(&name) {
                 Some(_) => _ = self.policies.insert(whole_name(&name)),
@@ -151,8 +165,11 @@ impl Enforced {
                 None => self.checks_all_ports = true,
             }
         }
-        self.checks_all_ports |=
-            JwtRules::of_targets(state, std::slice::from_ref(target)).require_token();
+        let tokens = JwtRules::of_targets(state, std::slice::from_ref(target));
+        self.checks_all_ports |= tokens.require_token();
+        for rule in tokens.as_written() {
+            self.hash(|| rule.encode_length_delimited_to_vec());
+        }
         self.add_plugins(state, target);
     }
 
@@ -166,7 +183,8 @@ impl Enforced {
     }
 
     fn add_plugins(&mut self, state: &State, target: &TargetKey) {
-        for ports in fail_closed_ports(state, target) {
+        for (name, ports) in fail_closed_plugins(state, target) {
+            self.hash(|| format!("{name} {ports:?}").into_bytes());
             self.checks_all_ports |= ports.is_empty();
             self.checked_ports.extend(ports);
         }

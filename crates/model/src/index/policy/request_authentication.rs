@@ -351,6 +351,11 @@ impl<'s> JwtRules<'s> {
             .collect()
     }
 
+    /// The rules without the keys that are fetched.
+    pub(crate) fn as_written(&self) -> impl Iterator<Item = &wire::TokenRule> {
+        self.rules().map(|rule| &rule.message)
+    }
+
     fn rules(&self) -> impl Iterator<Item = &JwtRule> {
         self.0
             .iter()
