@@ -3,10 +3,12 @@
 apiVersion: v1
 kind: Node
 metadata: {name: node-a, labels: {topology.kubernetes.io/region: lab, topology.kubernetes.io/zone: zone-a}}
+status: {addresses: [{type: InternalIP, address: 10.77.0.1}]}
 ---
 apiVersion: v1
 kind: Node
 metadata: {name: node-b, labels: {topology.kubernetes.io/region: lab, topology.kubernetes.io/zone: zone-b}}
+status: {addresses: [{type: InternalIP, address: 10.77.0.2}]}
 ---
 apiVersion: v1
 kind: Namespace

@@ -408,6 +408,10 @@ impl EffectivePolicies {
             .chain(per_service)
     }
 
+    pub(crate) fn requires_token(&self) -> bool {
+        self.jwt_rules().any(JwtRule::is_required)
+    }
+
     pub(crate) fn has_jwt_rules(&self) -> bool {
         self.jwt_rules().next().is_some()
     }
@@ -425,8 +429,7 @@ impl EffectivePolicies {
     /// is relayed as TCP only while it carries no HTTP.
     pub(crate) fn guards_requests(&self, conn: &ConnectionAttrs) -> bool {
         let access = self.tcp_context(conn);
-        self.jwt_rules().any(JwtRule::is_required)
-            || self.custom_matches(&access).any(|custom| !custom.dry_run)
+        self.requires_token() || self.custom_matches(&access).any(|custom| !custom.dry_run)
     }
 
     /// The names of the headers, query parameters and cookies that hold tokens.

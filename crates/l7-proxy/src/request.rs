@@ -173,6 +173,7 @@ impl ClientRequest {
                 &self.head.headers,
             ),
             checks,
+            is_upgrade: self.upgrade.is_some(),
         }
     }
 

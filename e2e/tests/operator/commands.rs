@@ -256,12 +256,7 @@ const FENCED: &str = "---
 #[test]
 fn explain_names_the_peer_authentication_behind_each_address_of_a_pod() -> Result<()> {
     lab().apply(FENCED)?;
-    // Without an API server, the lab's Nodes have no addresses.
     let node = Node::A.uplink().v4;
-    lab().apply(&format!(
-        "{{apiVersion: v1, kind: Node, status: {{addresses: [{{type: InternalIP, address: {node}}}]}},
-          metadata: {{name: node-a, labels: {{topology.kubernetes.io/region: lab, topology.kubernetes.io/zone: zone-a}}}}}}"
-    ))?;
 
     for destination in [
         format!("{node}:30080"),

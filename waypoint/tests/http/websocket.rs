@@ -300,6 +300,28 @@ async fn a_running_response_ends_when_a_policy_denies_its_request() {
 }
 
 #[tokio::test]
+async fn an_open_websocket_without_a_token_ends_when_one_is_required() {
+    let mut env = TestEnv::new().await;
+    let vip = env.add_service("app", &[application(UPGRADE_RESPONSE).await]);
+    env.serve("app", Protocol::Http1, vec![]);
+    let mut stream = env.connect(vip).await;
+    stream.write_all(UPGRADE_REQUEST.as_bytes()).await.unwrap();
+    read_until("hello", &mut stream).await;
+
+    let settings = l7_rules::settings::Settings::compile(&proto::waypoint::Waypoint {
+        token_rules: vec![proto::waypoint::TokenRule {
+            required: true,
+            ..Default::default()
+        }],
+        ..Default::default()
+    });
+    env.state.update_settings(Some(settings.unwrap()));
+
+    let ended = with_timeout(stream.read(&mut [0])).await;
+    assert!(!matches!(ended, Ok(1..)), "{ended:?}");
+}
+
+#[tokio::test]
 async fn an_open_websocket_ends_when_a_policy_denies_its_request() {
     use crate::policies::{path_prefix, policy};
 

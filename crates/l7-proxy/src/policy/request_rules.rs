@@ -33,6 +33,8 @@ pub(crate) struct Credentials {
     pub remote_ip: Option<IpAddr>,
     /// What this waypoint has checked. `None` for its own requests, and at an ingress gateway.
     pub checks: Option<Arc<Checks>>,
+    /// Whether it takes over its upstream connection, which may then name its client for any later policy.
+    pub is_upgrade: bool,
 }
 
 /// The request rules of one port of an endpoint.

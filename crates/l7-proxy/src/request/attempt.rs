@@ -560,9 +560,8 @@ impl Forwarder<'_> {
                     ip: local.address,
                 },
                 &Credentials {
-                    claims: None,
                     remote_ip: Some(local.address),
-                    checks: None,
+                    ..Credentials::default()
                 },
             ),
         };
@@ -573,7 +572,10 @@ impl Forwarder<'_> {
                 .checks
                 .as_ref()
                 .filter(|_| xds.listeners.is_none());
-            let need = endpoint::caller_need(&xds, local, checks.map(|it| &**it), chosen);
+            let need = match checks {
+                Some(_) if credentials.is_upgrade => mesh::policy::CallerNeed::Address,
+                _ => endpoint::caller_need(&xds, local, checks.map(|it| &**it), chosen),
+            };
             endpoint::report(&xds, local, caller, checks, need, chosen);
         }
 

@@ -95,6 +95,7 @@ impl RequestContext<'_> {
             claims: jwt.map(|jwt| Arc::new(jwt.claims)),
             remote_ip: self.credentials.remote_ip,
             checks: self.downstream.checks(Default::default()),
+            is_upgrade: false,
         };
         let head = self.outgoing_head(head, &rewritten.uri, None).ok()?;
         Some((head, target, credentials))

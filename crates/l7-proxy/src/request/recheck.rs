@@ -142,6 +142,9 @@ impl AdmittedRequest {
     fn denial(&self, xds: &XdsState, downstream: &DownstreamConnection) -> Option<Arc<str>> {
         let no_headers = HeaderMap::new();
         let decide = |policies: &EffectivePolicies, attrs| {
+            if self.claims.is_none() && policies.requires_token() {
+                return Some("it has no verified token, and one is now required".into());
+            }
             let lacks_headers = self.headers.is_none() && policies.reads_headers();
             let request = RequestAttrs {
                 method: self.method.as_str(),

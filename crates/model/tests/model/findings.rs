@@ -211,6 +211,23 @@ fn a_policy_of_a_service_whose_pods_are_outside_the_mesh_is_reported() {
 }
 
 #[test]
+fn only_a_policy_that_reads_requests_needs_its_service_to_have_a_waypoint() {
+    let service = "{apiVersion: v1, kind: Service, metadata: {name: direct, labels: {istio.io/use-waypoint: none}},
+ spec: {selector: {app: api}, ports: [{name: http, port: 80, targetPort: 8000}]}}";
+    for (rule, expected) in [
+        ("{from: [{source: {namespaces: [shop]}}]}", &[][..]),
+        (
+            "{to: [{operation: {paths: [/public]}}]}",
+            &[Code::NoWaypoint],
+        ),
+    ] {
+        let policy =
+            format!("targetRefs: [{{group: '', kind: Service, name: direct}}], rules: [{rule}]");
+        assert_eq!(codes(service, &policy), expected, "{rule}");
+    }
+}
+
+#[test]
 fn a_pod_with_a_waypoint_may_allow_by_path() {
     let policy = format!("{PODS}, rules: [{{to: [{{operation: {{paths: [/public]}}}}]}}]");
     assert_eq!(codes("", &policy), []);

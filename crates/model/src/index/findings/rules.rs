@@ -17,6 +17,7 @@ use crate::finding::{Code, Finding};
 use crate::index::ingress::policies::{
     gateways_in_scope, selecting_gateway, selects_only_gateways,
 };
+use crate::index::policy::guards::is_enforced;
 use crate::index::policy::targets::{
     gateways_of_target, selected_by_policy, service_of_target, unmatched_scope,
 };
@@ -54,6 +55,16 @@ pub(super) fn check(state: &State, findings: &mut Findings) {
         {
             known.retain(|finding| finding.kind != ProblemKind::NeedsWaypoint);
         }
+        if let Some(known) = findings.get_mut(&name.key(Kind::AuthorizationPolicy))
+            && let Some(enforced) = policy.for_waypoints.as_ref().filter(|it| is_enforced(it))
+            && targets::are_guards(state, &policy.targets)
+        {
+            if targets::needs_waypoint(enforced) {
+                targets::add_refusal(known);
+            } else {
+                known.retain(|finding| finding.code != Code::NoWaypoint);
+            }
+        }
         found.extend(
             valid_keys(&policy.targets).filter_map(|target| targets::check(state, policy, target)),
         );
@@ -63,6 +74,15 @@ pub(super) fn check(state: &State, findings: &mut Findings) {
                 .entry(name.key(Kind::AuthorizationPolicy))
                 .or_default()
                 .extend(found);
+        }
+    }
+
+    for (name, authentication) in state.policy.authentications.objects().iter() {
+        if let Some(known) = findings.get_mut(&name.key(Kind::RequestAuthentication))
+            && authentication.requires_token
+            && targets::are_guards(state, &authentication.targets)
+        {
+            targets::add_refusal(known);
         }
     }
 

@@ -191,7 +191,7 @@ impl Enforced {
     }
 }
 
-fn is_enforced(policy: &wire::Policy) -> bool {
+pub(crate) fn is_enforced(policy: &wire::Policy) -> bool {
     !policy.dry_run && policy.action() != PolicyAction::Audit
 }
 

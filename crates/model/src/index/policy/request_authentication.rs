@@ -45,6 +45,10 @@ pub(crate) struct RequestAuthentications {
 }
 
 impl RequestAuthentications {
+    pub(crate) fn objects(&self) -> &Table<NamespacedName, Authentication> {
+        &self.objects
+    }
+
     pub(crate) fn get(&self, name: &NamespacedName) -> Option<&Authentication> {
         self.objects.get(name)
     }

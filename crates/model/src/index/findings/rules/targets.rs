@@ -1,12 +1,12 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Services and ServiceEntries whose traffic a policy that targets them cannot judge.
 
-use proto::waypoint::{Attribute, PolicyAction, Protocol};
+use proto::waypoint::{self as wire, Attribute, PolicyAction, Protocol};
 
 use super::Policy;
 use crate::finding::{Code, Finding};
 use crate::index::state::State;
-use crate::input::istio::target_refs::TargetKey;
+use crate::input::istio::target_refs::{Target, TargetKey, valid_keys};
 use crate::input::kubernetes::service::ServicePort;
 use crate::object::NamespacedName;
 
@@ -18,6 +18,46 @@ pub(super) fn check(state: &State, policy: &Policy, target: &TargetKey) -> Optio
         TargetKey::ServiceEntry(name) => of_entry(state, policy, name),
         _ => None,
     }
+}
+
+/// Whether all targets are Services that select pods, whose ztunnels enforce their policies.
+pub(super) fn are_guards(state: &State, targets: &[Target]) -> bool {
+    valid_keys(targets).all(|target| {
+        matches!(target, TargetKey::Service(name) if state.policy.guards.contains(name)
+            && state.workloads.services.get(name).is_some_and(|it| !it.selector.is_empty()))
+    })
+}
+
+/// Whether identity, address and port may not be enough to decide it.
+pub(super) fn needs_waypoint(policy: &wire::Policy) -> bool {
+    let is_for_ztunnel = |attribute| {
+        matches!(
+            attribute,
+            Attribute::SourcePrincipal
+                | Attribute::SourceNamespace
+                | Attribute::SourceServiceAccount
+                | Attribute::SourceTrustDomain
+                | Attribute::SourceIp
+                | Attribute::DestinationIp
+                | Attribute::DestinationPort
+        )
+    };
+    policy.action() == PolicyAction::Custom || !attributes(policy).all(is_for_ztunnel)
+}
+
+/// Says what follows from a missing waypoint for a guard.
+pub(super) fn add_refusal(findings: &mut [Finding]) {
+    for finding in findings.iter_mut().filter(|it| it.code == Code::NoWaypoint) {
+        finding.reason += ", so its pods refuse every connection that this policy may concern";
+    }
+}
+
+fn attributes(policy: &wire::Policy) -> impl Iterator<Item = Attribute> {
+    let clauses = policy.rules.iter().flat_map(|rule| &rule.clauses);
+    let matches = clauses.flat_map(|clause| &clause.matches);
+    matches
+        .flat_map(|one| &one.conditions)
+        .map(|one| one.attribute())
 }
 
 fn of_service(state: &State, policy: &Policy, name: &NamespacedName) -> Option<Finding> {
@@ -76,22 +116,14 @@ fn of_entry(state: &State, policy: &Policy, name: &NamespacedName) -> Option<Fin
 }
 
 fn without_http(policy: &Policy, name: &NamespacedName, ports: &[ServicePort]) -> Option<Finding> {
-    let clauses = policy
-        .for_waypoints
-        .as_ref()?
-        .rules
-        .iter()
-        .flat_map(|rule| &rule.clauses);
-    let mut conditions = clauses
-        .flat_map(|clause| &clause.matches)
-        .flat_map(|one| &one.conditions);
+    let mut attributes = attributes(policy.for_waypoints.as_ref()?);
     let is_opaque =
         |port: &ServicePort| matches!(port.waypoint_protocol, Some(Protocol::Tcp | Protocol::Tls));
     let is_reported = !ports.is_empty()
         && ports.iter().all(is_opaque)
-        && conditions.any(|one| {
+        && attributes.any(|attribute| {
             matches!(
-                one.attribute(),
+                attribute,
                 Attribute::Host | Attribute::Method | Attribute::Path | Attribute::RequestHeader
             )
         });
