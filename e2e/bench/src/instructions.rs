@@ -246,13 +246,13 @@ fn count(binary: &Path, case: &str, iterations: u64) -> Result<u64> {
         output.status,
         String::from_utf8_lossy(&output.stderr)
     );
-    rust_instructions(&out).with_context(|| format!("counts of {case}"))
+    let text = std::fs::read_to_string(out).context("cannot read the callgrind output")?;
+    rust_instructions(&text).with_context(|| format!("counts of {case}"))
 }
 
-/// The sum for the Rust functions in a file of callgrind.
-fn rust_instructions(out: &Path) -> Result<u64> {
-    let text = std::fs::read_to_string(out).context("cannot read the callgrind output")?;
-    let costs = callgrind::costs(&text)?;
+/// The sum for the Rust functions in callgrind's output.
+fn rust_instructions(text: &str) -> Result<u64> {
+    let costs = callgrind::costs(text)?;
     // Only the name of a Rust function has a path.
     let included = costs.iter().filter(|(function, _)| function.contains("::"));
     let total = included.map(|(_, cost)| cost).sum();

@@ -228,6 +228,16 @@ impl Fixture {
         }
     }
 
+    /// Runs a command in the container of a contestant, and returns its output.
+    pub(crate) fn in_pod(&self, contestant: &str, command: &[&str]) -> Result<String> {
+        let mut exec = self
+            .lab
+            .command(&["exec", &format!("bench/{contestant}"), "--"]);
+        let output = exec.args(command).output()?;
+        ensure!(output.status.success(), "{command:?}: {output:?}");
+        Ok(String::from_utf8(output.stdout)?)
+    }
+
     /// Returns a contestant's private memory in bytes.
     pub(super) fn memory(&self, contestant: &str) -> Result<u64> {
         e2e::handle::memory(self.pid(contestant)?)
