@@ -304,7 +304,7 @@ impl DownstreamConnection {
         let attrs = self.tracked.attrs();
         let xds = self.proxy.state.read();
         let policies = EffectivePolicies::of(&xds, attrs).ok();
-        let admission = policies.map(|it| Admission::of(&it, &it.tcp_context(attrs)));
+        let admission = policies.map(|it| Admission::of(&it, &it.tcp_context(attrs), None));
         self.checks(admission.unwrap_or_default())
             .filter(|_| xds.listeners.is_none())
     }

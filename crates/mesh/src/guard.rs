@@ -175,6 +175,10 @@ pub fn unchecked<'s>(
     let mut is_judged = false;
     let mut in_other_version = Vec::new();
     for (key, guard) in store.guards(workload) {
+        let is_local = checks.is_some_and(|checks| checks.remote_guards.is_none());
+        if is_judged && is_local && guard.service.is_some() {
+            continue;
+        }
         let of_service = guard.service.as_ref();
         let of_service =
             of_service.and_then(|name| workload.ports_for(&name.namespace, &name.hostname));

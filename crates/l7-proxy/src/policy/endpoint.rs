@@ -28,9 +28,14 @@ pub(crate) struct Admission {
 }
 
 impl Admission {
-    pub(crate) fn of(policies: &EffectivePolicies, access: &AccessContext<'_>) -> Self {
+    /// `matched` is the rule that has allowed it, if that is known.
+    pub(crate) fn of(
+        policies: &EffectivePolicies,
+        access: &AccessContext<'_>,
+        matched: Option<rbac::RuleRef<'_>>,
+    ) -> Self {
         Self {
-            is_allowed_by_source: rbac::allows_by_source(policies.policies(), access),
+            is_allowed_by_source: rbac::allows_by_source(policies.policies(), access, matched),
             is_by_waypoint: !policies.has_own_allow(),
         }
     }

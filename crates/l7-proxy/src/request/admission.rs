@@ -72,7 +72,7 @@ impl RequestContext<'_> {
             decision.dry_run = Some(Verdict::Denied(Some(rule)));
         }
         let log_fields = proxy.recorder.record_decision(peer.worker, &decision);
-        let admission = Admission::of(policies, &access);
+        let admission = Admission::of(policies, &access, decision.verdict.rule());
         if policies.settings.explain
             && let Some(reason) = &log_fields.policy
         {

@@ -140,7 +140,8 @@ pub(crate) struct Reading {
 pub(crate) fn readings(path: &str) -> Vec<Reading> {
     let mut readings = Vec::new();
     if !path.starts_with('/')
-        || is_normalized(path, Normalization::MergeSlashes) && !path.contains(';')
+        || is_normalized(path, Normalization::MergeSlashes)
+            && memchr::memchr(b';', path.as_bytes()).is_none()
     {
         return readings;
     }

@@ -1,9 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The policy index: by key, by namespace and mesh-wide.
 
-use std::collections::{BTreeMap, HashMap, HashSet};
+use std::collections::BTreeMap;
 use std::sync::Arc;
 
+use foldhash::{HashMap, HashSet};
 use spiffe::SpiffeId;
 
 use crate::authorize::PolicySet;

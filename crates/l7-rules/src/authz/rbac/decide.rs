@@ -103,15 +103,20 @@ pub fn verdict<'p>(
 }
 
 /// Whether an enforced ALLOW rule that names its source matches. The endpoint's policies then count the waypoint in the
-/// client's favour.
+/// client's favour. `matched` is known to match, and is not evaluated again.
 pub fn allows_by_source<'p>(
     policies: impl Iterator<Item = &'p Policy>,
     access: &AccessContext<'_>,
+    matched: Option<RuleRef<'_>>,
 ) -> bool {
-    policies
-        .filter(|policy| policy.action == Action::Allow && !policy.dry_run)
-        .flat_map(|policy| &policy.rules)
-        .any(|rule| rule.names_source && rule.matches(Action::Allow, access))
+    let mut allowing = policies.filter(|policy| policy.action == Action::Allow && !policy.dry_run);
+    allowing.any(|policy| {
+        let mut by_source = policy.rules.iter().filter(|rule| rule.names_source);
+        by_source.any(|rule| {
+            matched.is_some_and(|it| it.rule == rule.index && *it.policy == *policy.name)
+                || rule.matches(Action::Allow, access)
+        })
+    })
 }
 
 fn first_match<'p>(
