@@ -102,7 +102,7 @@ const MISCONFIGURED: &[(&str, &str, &str, &str)] = &[
     (VIRTUAL, "", "hosts: [f], http: [{directResponse: {status: 418}}]", "also routes f.shop"),
     (VIRTUAL, "", "hosts: [f], http: [{directResponse: {status: 419}}]", "also routes f.shop"),
     (RULE, "", "host: db", "is not bound to a waypoint"),
-    (POLICY, "", "targetRefs: [{group: '', kind: Service, name: db}]", "is not bound to a waypoint"),
+    (POLICY, "", "targetRefs: [{group: '', kind: Service, name: db}], rules: [{to: [{operation: {paths: [/a]}}]}]", "is not bound to a waypoint"),
     (POLICY, "", "selector: {matchLabels: {app: typo}}", "no pod has the labels app=typo"),
     (POLICY, "", "rules: [{from: [{source: {principals: ['spiffe://a/ns/b/sa/c']}}]}]", "without spiffe://"),
     ("security.istio.io/v1 PeerAuthentication", "", "selector: {matchLabels: {app: typo}}", "no pod has the labels"),
