@@ -26,7 +26,7 @@ mod server;
 mod topology;
 mod workload;
 
-use std::io;
+use std::io::{self, Write as _};
 use std::net::{Ipv4Addr, TcpListener};
 use std::process::{Command, Stdio};
 
@@ -69,9 +69,14 @@ pub(crate) fn run(arguments: Arguments) -> CommandResult {
         None => bind_or_any(DEFAULT_PORT),
     };
     let listener = listener.map_err(failed)?;
-    let url = format!("http://{}/", listener.local_addr().map_err(failed)?);
+    let secret = format!("{:032x}", rand::random::<u128>());
+    let url = format!(
+        "http://{}/{secret}/",
+        listener.local_addr().map_err(failed)?
+    );
     print(&format!("The dashboard is at {url}\n")).map_err(failed)?;
     if !arguments.no_open {
+        // If it fails, the user has the printed address.
         std::thread::spawn(move || open_browser(&url));
     }
     if arguments.until_stdin_closes {
@@ -82,7 +87,7 @@ pub(crate) fn run(arguments: Arguments) -> CommandResult {
         });
     }
     let source = mesh::MeshSource::new(arguments.proxies, arguments.namespace);
-    server::serve(listener, api::Api::new(source)).map_err(failed)?;
+    server::serve(listener, api::Api::new(source), secret.into()).map_err(failed)?;
     Ok(Default::default())
 }
 
@@ -95,14 +100,26 @@ fn bind_or_any(preferred: u16) -> io::Result<TcpListener> {
 }
 
 /// Does nothing without a display, where `xdg-open` would start a text browser.
-fn open_browser(url: &str) {
+///
+/// Every user can read a command line, so the address is in a private file. The browser may read that at any time, so it stays.
+fn open_browser(url: &str) -> io::Result<()> {
     let is_display = |name: &std::ffi::OsStr| name == "DISPLAY" || name == "WAYLAND_DISPLAY";
-    if std::env::vars_os().any(|(name, value)| is_display(&name) && !value.is_empty()) {
-        let mut command = Command::new("xdg-open");
-        command.arg(url).stdin(Stdio::null());
-        // If it fails, the user has the printed address.
-        _ = command.stdout(Stdio::null()).stderr(Stdio::null()).status();
+    if !std::env::vars_os().any(|(name, value)| is_display(&name) && !value.is_empty()) {
+        return Ok(());
     }
+
+    let (mut page, path) = tempfile::NamedTempFile::with_suffix(".html")?.keep()?;
+    writeln!(
+        page,
+        r#"<!doctype html><meta http-equiv="refresh" content="0; url={url}">"#
+    )?;
+    let mut command = Command::new("xdg-open");
+    command.arg(path).stdin(Stdio::null());
+    command
+        .stdout(Stdio::null())
+        .stderr(Stdio::null())
+        .status()?;
+    Ok(())
 }
 
 #[cfg(test)]

@@ -5,7 +5,7 @@ use std::sync::Arc;
 use std::time::Duration;
 
 use bytes::Bytes;
-use http::{StatusCode, Uri};
+use http::StatusCode;
 use serde_json::{Value, json};
 use tokio::sync::Semaphore;
 
@@ -57,8 +57,8 @@ impl Api {
     }
 
     /// Returns the JSON body.
-    pub(super) async fn get(self: &Arc<Self>, uri: &Uri) -> Result<Bytes, ApiError> {
-        let (handler, permits): (Handler, _) = match uri.path() {
+    pub(super) async fn get(self: &Arc<Self>, path: &str, query: &str) -> Result<Bytes, ApiError> {
+        let (handler, permits): (Handler, _) = match path {
             "/api/graph" => (Self::graph, &self.graph_permits),
             "/api/overview" => (Self::overview, &self.graph_permits),
             "/api/live" => (Self::live, &self.graph_permits),
@@ -69,7 +69,6 @@ impl Api {
             "/api/explain" => (Self::explain, &self.query_permits),
             _ => return Err(ApiError::new(StatusCode::NOT_FOUND, "no such page")),
         };
-        let query = uri.query().unwrap_or_default();
         if query.len() > MAX_QUERY_SIZE {
             let message = format!("the query is longer than {MAX_QUERY_SIZE} bytes");
             return Err(ApiError::bad_request(message));

@@ -1,15 +1,18 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Keeps other web sites from using the dashboard through the user's browser. Pure.
+//! Keeps the machine's other users from the dashboard, and other web sites from using it through the user's browser. Pure.
 //!
+//! Every path starts with a secret. It is no cookie, because a browser sends those to all ports of a host.
 //! The `Host` check stops DNS rebinding. It takes any port, so that the dashboard works through an SSH tunnel. The
 //! `Origin` and `Sec-Fetch-Site` checks stop requests from other pages, including those on other loopback ports.
 
+use aws_lc_rs::constant_time::verify_slices_are_equal;
 use http::request::Parts;
 use http::{HeaderValue, Method, StatusCode, header};
 
 use super::error::ApiError;
 
-pub(super) fn check(request: &Parts) -> Result<(), ApiError> {
+/// Returns the request's path without the secret.
+pub(super) fn check<'r>(request: &'r Parts, secret: &str) -> Result<&'r str, ApiError> {
     let forbidden = |reason: &str| Err(ApiError::new(StatusCode::FORBIDDEN, reason));
     let values = |name| request.headers.get_all(name).iter();
     let hosts: Vec<&HeaderValue> = values(header::HOST).collect();
@@ -25,18 +28,26 @@ pub(super) fn check(request: &Parts) -> Result<(), ApiError> {
     if values(header::ORIGIN).any(|origin| *origin != own_origin) {
         return forbidden("the Origin header names another site");
     }
+    let Some(path) = below_secret(request.uri.path(), secret) else {
+        return forbidden("open the whole address that `ambient dashboard` has printed");
+    };
     // Another site may link to the page, but not to the API.
     let mut sites = values(header::HeaderName::from_static("sec-fetch-site"));
-    if request.uri.path().starts_with("/api/")
-        && sites.any(|site| site != "same-origin" && site != "none")
-    {
+    if path.starts_with("/api/") && sites.any(|site| site != "same-origin" && site != "none") {
         return forbidden("the Sec-Fetch-Site header says that another site sent the request");
     }
     if request.method != Method::GET && request.method != Method::HEAD {
         let reason = "the dashboard is read-only: use GET or HEAD";
         return Err(ApiError::new(StatusCode::METHOD_NOT_ALLOWED, reason));
     }
-    Ok(())
+    Ok(path)
+}
+
+fn below_secret<'p>(path: &'p str, secret: &str) -> Option<&'p str> {
+    let path = path.strip_prefix('/')?;
+    let (given, rest) = path.split_at(path.find('/')?);
+    let is_equal = verify_slices_are_equal(given.as_bytes(), secret.as_bytes()).is_ok();
+    is_equal.then_some(rest)
 }
 
 fn is_loopback(host: &str) -> bool {
@@ -58,7 +69,7 @@ mod tests {
             request = request.header(*name, *value);
         }
         let (parts, ()) = request.body(()).unwrap().into_parts();
-        check(&parts).map_or_else(|error| error.message, |()| "ok".to_owned())
+        check(&parts, "key").map_or_else(|error| error.message, |_| "ok".to_owned())
     }
 
     const HOST: (&str, &str) = ("host", "127.0.0.1:15050");
@@ -66,7 +77,7 @@ mod tests {
     #[test]
     fn only_a_loopback_host_is_served() {
         for host in ["localhost", "LocalHost:1", "127.0.0.1:80", "[::1]:80"] {
-            assert_eq!(verdict("GET", "/", &[("host", host)]), "ok", "{host}");
+            assert_eq!(verdict("GET", "/key/", &[("host", host)]), "ok", "{host}");
         }
         for host in [
             "",
@@ -77,17 +88,36 @@ mod tests {
             "example.test:localhost",
             "0.0.0.0:15050",
         ] {
-            let reason = verdict("GET", "/", &[("host", host)]);
+            let reason = verdict("GET", "/key/", &[("host", host)]);
             assert!(reason.contains("Host header must"), "{host}: {reason}");
         }
-        assert!(verdict("GET", "/", &[]).contains("one Host"));
-        assert!(verdict("GET", "/", &[HOST, HOST]).contains("one Host"));
+        assert!(verdict("GET", "/key/", &[]).contains("one Host"));
+        assert!(verdict("GET", "/key/", &[HOST, HOST]).contains("one Host"));
         assert!(verdict("GET", "http://example.test/", &[HOST]).contains("Host header must"));
     }
 
     #[test]
+    fn only_a_path_below_the_secret_is_served() {
+        for path in [
+            "/",
+            "//",
+            "/api/graph",
+            "/ke/",
+            "/keys/",
+            "/KEY/",
+            "/key",
+            "/app.js?/key/",
+        ] {
+            assert!(
+                verdict("GET", path, &[HOST]).contains("whole address"),
+                "{path}"
+            );
+        }
+    }
+
+    #[test]
     fn only_the_dashboards_own_page_may_call_the_api() {
-        let with = |header| verdict("GET", "/api/graph", &[HOST, header]);
+        let with = |header| verdict("GET", "/key/api/graph", &[HOST, header]);
         assert_eq!(with(("origin", "http://127.0.0.1:15050")), "ok");
         for origin in ["null", "http://example.test", "http://127.0.0.1:8080"] {
             assert!(with(("origin", origin)).contains("Origin"), "{origin}");
@@ -101,14 +131,14 @@ mod tests {
             assert_eq!(with(("sec-fetch-site", site)) == "ok", is_ok, "{site}");
         }
         let link = [HOST, ("sec-fetch-site", "cross-site")];
-        assert_eq!(verdict("GET", "/", &link), "ok");
+        assert_eq!(verdict("GET", "/key/", &link), "ok");
     }
 
     #[test]
     fn only_get_and_head_are_allowed() {
-        assert_eq!(verdict("HEAD", "/", &[HOST]), "ok");
+        assert_eq!(verdict("HEAD", "/key/", &[HOST]), "ok");
         for method in ["POST", "PUT", "DELETE", "OPTIONS"] {
-            assert!(verdict(method, "/api/graph", &[HOST]).contains("read-only"));
+            assert!(verdict(method, "/key/api/graph", &[HOST]).contains("read-only"));
         }
     }
 }

@@ -41,7 +41,11 @@ const SECURITY_HEADERS: [(&str, &str); 6] = [
 ];
 
 /// Returns only if the listener fails.
-pub(super) fn serve(listener: std::net::TcpListener, api: Arc<Api>) -> io::Result<()> {
+pub(super) fn serve(
+    listener: std::net::TcpListener,
+    api: Arc<Api>,
+    secret: Arc<str>,
+) -> io::Result<()> {
     listener.set_nonblocking(true)?;
     let runtime = tokio::runtime::Builder::new_current_thread()
         .enable_all()
@@ -49,14 +53,18 @@ pub(super) fn serve(listener: std::net::TcpListener, api: Arc<Api>) -> io::Resul
     runtime.block_on(async {
         let listener = TcpListener::from_std(listener)?;
         let (_shutdown, drain) = ops::shutdown::channel();
-        let handler = move |request| respond(Arc::clone(&api), request);
+        let handler = move |request| respond(Arc::clone(&api), Arc::clone(&secret), request);
         SERVER.serve(listener, drain, handler).await
     })
 }
 
-async fn respond(api: Arc<Api>, request: Request<Incoming>) -> Response<Full<Bytes>> {
+async fn respond(
+    api: Arc<Api>,
+    secret: Arc<str>,
+    request: Request<Incoming>,
+) -> Response<Full<Bytes>> {
     let (request, _) = request.into_parts();
-    let (status, content_type, body) = match content(&api, &request).await {
+    let (status, content_type, body) = match content(&api, &secret, &request).await {
         Ok((content_type, body)) => (StatusCode::OK, content_type, body),
         Err(ApiError { status, message }) => {
             (status, JSON, json!({"error": message}).to_string().into())
@@ -73,10 +81,18 @@ async fn respond(api: Arc<Api>, request: Request<Incoming>) -> Response<Full<Byt
     response
 }
 
-async fn content(api: &Arc<Api>, request: &Parts) -> Result<(&'static str, Bytes), ApiError> {
-    guard::check(request)?;
-    match assets::get(request.uri.path()) {
+async fn content(
+    api: &Arc<Api>,
+    secret: &str,
+    request: &Parts,
+) -> Result<(&'static str, Bytes), ApiError> {
+    let path = guard::check(request, secret)?;
+    match assets::get(path) {
         Some((content_type, file)) => Ok((content_type, file.into())),
-        None => Ok((JSON, api.get(&request.uri).await?)),
+        None => Ok((
+            JSON,
+            api.get(path, request.uri.query().unwrap_or_default())
+                .await?,
+        )),
     }
 }

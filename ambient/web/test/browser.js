@@ -18,10 +18,11 @@ export function launch() {
 /**
  * A new page, with its console errors, uncaught exceptions and requests to other origins.
  * @param {import("playwright-core").Browser} browser
- * @param {string} origin
+ * @param {string} address
  */
-export async function newPage(browser, origin) {
-  const page = await browser.newPage({ baseURL: origin, viewport: WINDOW, locale: "en-GB", timezoneId: "UTC" });
+export async function newPage(browser, address) {
+  const { origin } = new URL(address);
+  const page = await browser.newPage({ baseURL: address, viewport: WINDOW, locale: "en-GB", timezoneId: "UTC" });
   page.setDefaultTimeout(HANG_TIMEOUT_MS);
   /** @type {string[]} */
   const errors = [];

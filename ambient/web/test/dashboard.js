@@ -27,7 +27,7 @@ after(async () => {
  */
 function pageTest(name, body, expectedErrors) {
   test(name, async () => {
-    const { page, errors } = await newPage(browser, dashboard.origin);
+    const { page, errors } = await newPage(browser, dashboard.address);
     try {
       await body(page);
     } catch (error) {
@@ -54,7 +54,7 @@ const positions = (page) => page.locator(".content, .content .node").evaluateAll
  * @param {Page} page
  */
 async function openStore(page) {
-  await page.goto("/#/graph?namespace=store");
+  await page.goto("./#/graph?namespace=store");
   for (const name of [
     /^store\/ingress-istio to store\/frontend, [\d.]+ req\/s$/,
     /^outside\/legacy to store\/frontend, [\d.]+ conn\/s, plaintext$/,
@@ -70,7 +70,7 @@ async function openStore(page) {
 }
 
 pageTest("a mesh without traffic has empty states", async (page) => {
-  await page.goto("/");
+  await page.goto("./");
   await shows(page, "No recent traffic");
   await screenshot(page, "empty");
   await page.getByRole("link", { name: "Show idle services and workloads" }).click();
@@ -79,10 +79,10 @@ pageTest("a mesh without traffic has empty states", async (page) => {
   await shows(page, "Nothing matches the filters");
   await page.getByRole("link", { name: "Denials" }).click();
   await shows(page, "No recent denials");
-  await page.goto("/#/workload?namespace=shop&name=client");
+  await page.goto("./#/workload?namespace=shop&name=client");
   await shows(page, "No callers were seen");
   await shows(page, "No route applies");
-  await page.goto("/#/no-such-view");
+  await page.goto("./#/no-such-view");
   await shows(page, "This page does not exist");
 });
 
@@ -95,17 +95,17 @@ pageTest("each page says that it is loading until the response arrives", async (
     "workload?namespace=shop&name=client": "Loading the workload",
     "explain?source=shop/client&destination=web.shop:80": "Querying the proxies",
   })) {
-    await page.goto(`/#/${view}`);
+    await page.goto(`./#/${view}`);
     await page.getByRole("status").getByText(text).waitFor();
   }
 });
 
 pageTest("the graph shows hops, rates, errors, denials and plaintext", async (page) => {
   deployStore();
-  await page.goto("/#/graph?namespace=store&idle=1");
+  await page.goto("./#/graph?namespace=store&idle=1");
   for (const name of ["frontend", "catalog", "orders", "database"]) await item(page, `service store/${name}`).waitFor();
   for (const name of ["frontend", "catalog", "orders", "database", "waypoint", "ingress-istio"]) {
-    await page.goto(`/#/workload?namespace=store&name=${name}`);
+    await page.goto(`./#/workload?namespace=store&name=${name}`);
     await row(page, "Pods", / Healthy$/);
   }
   traffic.push(
@@ -163,7 +163,7 @@ pageTest("the graph pans, zooms and fits", async (page) => {
 });
 
 pageTest("filters and the table are in the URL", async (page) => {
-  await page.goto("/");
+  await page.goto("./");
   await item(page, /^shop\/stranger to shop\/vault, [\d.]+ conn\/s, 100% denied/).waitFor({ state: "attached" });
   await screenshot(page, "graph-all");
   await page.getByRole("combobox", { name: "Namespace" }).selectOption("store");
@@ -184,7 +184,7 @@ pageTest("filters and the table are in the URL", async (page) => {
 });
 
 pageTest("a workload's page has its traffic, policies, routes and certificate, with markup as text", async (page) => {
-  await page.goto("/#/workload?namespace=store&name=orders");
+  await page.goto("./#/workload?namespace=store&name=orders");
   await shows(page, "Success rate");
   await row(page, "Callers", /^store\/frontend waypoint store\/orders store\/orders (mTLS|same node)/);
   await row(page, "Callees", /^store\/orders – store\/database/);
@@ -196,7 +196,7 @@ pageTest("a workload's page has its traffic, policies, routes and certificate, w
 });
 
 pageTest("denials name the deciding rule and link to the explain form", async (page) => {
-  await page.goto("/#/denials");
+  await page.goto("./#/denials");
   await row(page, "Recent denials", /store\/frontend .* store\/orders .* GET \/admin .* store\/no-admin, rule 1/);
   await row(page, "Recent denials", /shop\/stranger .* tcp, port 8080 No ALLOW rule matched shop\/vault-clients/);
   await screenshot(page, "denials");
@@ -209,7 +209,7 @@ pageTest("denials name the deciding rule and link to the explain form", async (p
 });
 
 pageTest("the overview has namespaces, charts and external hosts, and names its cluster and its age", async (page) => {
-  await page.goto("/#/namespaces");
+  await page.goto("./#/namespaces");
   await row(page, "Namespaces", /^store 6 of 6 [\d.]+ [\d.]+%/);
   await row(page, "External hosts", /^host.lab.example store\/orders 8080 [1-9]/);
   await page.getByRole("figure", { name: "Requests per second" }).getByText(/^all [1-9]/).waitFor();
@@ -219,7 +219,7 @@ pageTest("the overview has namespaces, charts and external hosts, and names its 
 });
 
 pageTest("a table sorts by a column, and keeps the order at a refresh", async (page) => {
-  await page.goto("/#/namespaces?namespace=store");
+  await page.goto("./#/namespaces?namespace=store");
   const workloads = page.getByRole("table", { name: "Workloads" });
   const first = () => workloads.getByRole("cell").first().innerText();
   await workloads.getByRole("button", { name: "Requests/s" }).click();
@@ -230,7 +230,7 @@ pageTest("a table sorts by a column, and keeps the order at a refresh", async (p
 });
 
 pageTest("live traffic has requests, connections and denials", async (page) => {
-  await page.goto("/#/live?resource=svc/store/orders");
+  await page.goto("./#/live?resource=svc/store/orders");
   await row(page, "Latest traffic", /store\/frontend store\/orders GET \/1 200/);
   await row(page, "Latest traffic", /GET \/admin denied 403 .*no-admin/);
   assert.equal(await page.getByRole("row", { name: "catalog" }).count(), 0);
@@ -241,7 +241,7 @@ pageTest("live traffic has requests, connections and denials", async (page) => {
 });
 
 pageTest("explain reports bad input, shows markup as text, and keeps headers out of the URL", async (page) => {
-  await page.goto("/#/explain");
+  await page.goto("./#/explain");
   await page.getByLabel("Source").fill("store/<b>name</b>");
   await page.getByLabel("Destination").fill("orders.store:80");
   await page.keyboard.press("Enter");
@@ -309,7 +309,7 @@ pageTest("no page is wider than a narrow window", async (page) => {
     ["denials", "denials", "Deciding rule"],
     ["explain", "explain?source=shop/client&destination=vault.shop:80", "Steps"],
   ])) {
-    await page.goto(`/#/${view}`);
+    await page.goto(`./#/${view}`);
     await page.locator("main :is(text, td, th, h2)").getByText(text).first().waitFor();
     assert.equal(await page.evaluate(() => document.documentElement.scrollWidth), 390, name);
     await screenshot(page, `narrow-${name}`);
@@ -318,7 +318,7 @@ pageTest("no page is wider than a narrow window", async (page) => {
 
 pageTest("a hidden tab sends no requests", async (page) => {
   await page.clock.install();
-  await page.goto("/#/denials");
+  await page.goto("./#/denials");
   await shows(page, "Deciding rule");
   // Headless Chromium never hides a tab.
   const setHidden = (/** @type {boolean} */ hidden) =>
@@ -339,7 +339,7 @@ pageTest("a hidden tab sends no requests", async (page) => {
 
 pageTest("checks list a mistake before what passed", async (page) => {
   e2e(["label", "-n", "shop", "svc/web", "istio.io/use-waypoint=missing"]);
-  await page.goto("/#/checks");
+  await page.goto("./#/checks");
   await row(page, "Findings", /^(warning|failure) .*missing/);
   assert.match(await page.getByRole("row").nth(1).innerText(), /^(warning|failure)/);
   assert.match(await page.getByRole("row").last().innerText(), /^ok/);
@@ -348,7 +348,7 @@ pageTest("checks list a mistake before what passed", async (page) => {
 
 pageTest("500 services in the lab start as namespaces, and each can be found", async (page) => {
   deployManyServices();
-  await page.goto("/#/graph?idle=1");
+  await page.goto("./#/graph?idle=1");
   await shows(page, "namespaces are collapsed");
   for (let team = 0; team < 20; team++) await item(page, `namespace team-${team}, 25 services`).waitFor();
   await screenshot(page, "500-services");
@@ -356,7 +356,7 @@ pageTest("500 services in the lab start as namespaces, and each can be found", a
   await page.getByRole("link", { name: "Open namespace" }).click();
   await item(page, "service team-7/service-487").waitFor();
   assert.equal(await item(page, /^service /).count(), 25);
-  await page.goto("/#/graph");
+  await page.goto("./#/graph");
   await page.getByLabel("Search").pressSequentially("service-499");
   await item(page, "service team-19/service-499").waitFor();
   assert.equal(await item(page, /./).count(), 1);
@@ -365,7 +365,7 @@ pageTest("500 services in the lab start as namespaces, and each can be found", a
 pageTest("traffic between 500 services is grouped, or listed if that is not enough", async (page) => {
   let json = busyMesh(20);
   await page.route("**/api/graph", (route) => route.fulfill({ json }));
-  await page.goto("/");
+  await page.goto("./");
   await item(page, /^namespace team-7, [\d.]+% errors/).waitFor();
   assert.equal(await item(page, /^namespace /).count(), 20);
   await screenshot(page, "500-busy");
@@ -385,7 +385,7 @@ pageTest("traffic between 500 services is grouped, or listed if that is not enou
 pageTest("a proxy that cannot be read is named, and the rest is still shown", async (page) => {
   await Promise.all(traffic.map((stop) => stop()));
   e2e(["kill", "ztunnel-b", "--stay-down"]);
-  await page.goto("/#/graph?namespace=store&idle=1");
+  await page.goto("./#/graph?namespace=store&idle=1");
   await page.getByText("could not be read").click();
   await refreshed(page);
   await page.getByRole("listitem").filter({ hasText: /ztunnel/ }).first().waitFor();
@@ -394,9 +394,9 @@ pageTest("a proxy that cannot be read is named, and the rest is still shown", as
 });
 
 pageTest("an unknown workload and a server that is gone are errors", async (page) => {
-  await page.goto("/#/workload?namespace=store&name=absent");
+  await page.goto("./#/workload?namespace=store&name=absent");
   await page.getByRole("alert").getByText("Cannot load the workload").waitFor();
-  await page.goto("/#/graph?namespace=store&idle=1");
+  await page.goto("./#/graph?namespace=store&idle=1");
   await item(page, "gateway store/ingress-istio").waitFor();
   await dashboard.stop();
   await page.getByRole("alert").getByText(/out of date.*not reachable/).waitFor();

@@ -51,8 +51,8 @@ export async function startLab() {
 }
 
 export async function startDashboard() {
-  const { child, exited, found } = await start(AMBIENT, ["dashboard", `--lab=${NAME}`, "--no-open", "--port", "0"], /http:\/\/127\.0\.0\.1:\d+(?=\/)/);
-  return { origin: found, stop: () => (child.kill(), exited) };
+  const { child, exited, found } = await start(AMBIENT, ["dashboard", `--lab=${NAME}`, "--no-open", "--port", "0"], /http:\/\/127\.0\.0\.1:\d+\/\w+\//);
+  return { address: found, stop: () => (child.kill(), exited) };
 }
 
 /** @param {object[]} objects */

@@ -76,6 +76,7 @@ spec:
 struct Dashboard {
     child: Child,
     address: String,
+    secret: String,
 }
 
 impl Dashboard {
@@ -92,13 +93,19 @@ impl Dashboard {
         BufReader::new(child.stdout.take().unwrap()).read_line(&mut line)?;
         let address = line.split('/').nth(2).context("no address")?.to_owned();
         ensure!(address.starts_with("127.0.0.1:"), "{line}");
-        Ok(Self { child, address })
+        let secret = line.split('/').nth(3).context("no secret")?.to_owned();
+        Ok(Self {
+            child,
+            address,
+            secret,
+        })
     }
 
-    /// Returns the head and the body of the response.
+    /// Returns the head and the body of the response. `SECRET` in the request line stands for the printed one.
     fn send(&self, request_line: &str, headers: &str) -> Result<(String, String)> {
         let mut stream = TcpStream::connect(&self.address)?;
         stream.set_read_timeout(Some(HANG_TIMEOUT))?;
+        let request_line = request_line.replace("SECRET", &self.secret);
         let request = format!("{request_line} HTTP/1.1\r\n{headers}connection: close\r\n\r\n");
         stream.write_all(request.as_bytes())?;
         let mut response = String::new();
@@ -108,7 +115,7 @@ impl Dashboard {
     }
 
     fn get(&self, path: &str, status: u16) -> Result<Value> {
-        let (head, body) = self.send(&format!("GET /api/{path}"), "host: localhost\r\n")?;
+        let (head, body) = self.send(&format!("GET /SECRET/api/{path}"), "host: localhost\r\n")?;
         ensure!(
             head.starts_with(&format!("HTTP/1.1 {status} ")),
             "{path}: {head}\n{body}"
@@ -301,25 +308,32 @@ fn other_sites_and_methods_are_refused_and_a_missing_cluster_is_reported() -> Re
     let mut dashboard = Dashboard::start(&["--kubectl=false"])?;
     let own = "host: localhost\r\n";
     for (request, headers, status, reason) in [
-        ("GET /", own.to_owned(), 200, "<html"),
-        ("HEAD /app.js", own.to_owned(), 200, ""),
-        ("GET /nothing", own.to_owned(), 404, "no such page"),
-        ("GET /api/graph", own.to_owned(), 502, "false get --raw"),
-        ("GET /", "host: example.test\r\n".to_owned(), 403, "Host"),
-        ("GET /api/graph", String::new(), 403, "Host"),
+        ("GET /", own.to_owned(), 403, "whole address"),
+        ("GET /api/graph", own.to_owned(), 403, "whole address"),
+        ("GET /SECRET/", own.to_owned(), 200, "<html"),
+        ("HEAD /SECRET/app.js", own.to_owned(), 200, ""),
+        ("GET /SECRET/nothing", own.to_owned(), 404, "no such page"),
         (
-            "GET /api/graph",
+            "GET /SECRET/api/graph",
+            own.to_owned(),
+            502,
+            "false get --raw",
+        ),
+        ("GET /", "host: example.test\r\n".to_owned(), 403, "Host"),
+        ("GET /SECRET/api/graph", String::new(), 403, "Host"),
+        (
+            "GET /SECRET/api/graph",
             format!("{own}origin: http://example.test\r\n"),
             403,
             "Origin",
         ),
         (
-            "GET /api/graph",
+            "GET /SECRET/api/graph",
             format!("{own}sec-fetch-site: cross-site\r\n"),
             403,
             "Sec-Fetch-Site",
         ),
-        ("POST /api/graph", own.to_owned(), 405, "read-only"),
+        ("POST /SECRET/api/graph", own.to_owned(), 405, "read-only"),
     ] {
         let (head, body) = dashboard.send(request, &headers)?;
         assert!(
