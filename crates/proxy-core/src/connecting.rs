@@ -15,9 +15,16 @@ use tokio::net::TcpStream;
 /// # Errors
 /// The socket's pending error.
 pub fn result(stream: &TcpStream) -> io::Result<()> {
+    if stream.peer_addr().is_ok() {
+        return Ok(());
+    }
     match SockRef::from(stream).peek(&mut [MaybeUninit::uninit()]) {
-        Err(error) if error.kind() != io::ErrorKind::WouldBlock => Err(error),
-        _ => Ok(()),
+        Ok(_) => Ok(()),
+        // An ICMP error that came during `connect()`, as the node's own does, leaves the socket connecting.
+        Err(error) if error.kind() == io::ErrorKind::WouldBlock => {
+            stream.take_error()?.map_or(Ok(()), Err)
+        }
+        Err(error) => Err(error),
     }
 }
 
