@@ -18,6 +18,7 @@ pub mod generated;
 mod headers;
 pub mod legacy;
 pub mod model;
+pub mod owned;
 pub mod packet_log;
 pub mod packet_queue;
 mod ruleset;

@@ -5,7 +5,7 @@ mod modules;
 
 use std::io;
 use std::net::IpAddr;
-use std::os::fd::AsRawFd as _;
+use std::os::fd::{AsRawFd as _, OwnedFd};
 
 use netlink_bindings::nftables::{self, Nfgenmsg};
 use netlink_bindings::traits::{NetlinkChained as _, Pusher};
@@ -90,6 +90,22 @@ impl Transaction {
         self.record_step(start, || format!("creating table {name}"));
     }
 
+    /// The table belongs to the socket that commits the transaction.
+    pub(crate) fn add_owned_table(&mut self, table: &Table) {
+        let start = self.next_offset();
+        self.chain
+            .request()
+            .set_create()
+            .op_newtable_do(&inet())
+            .encode()
+            .push_name_bytes(table.name.as_bytes())
+            .push_flags(nftables::TableFlags::Owner as u32);
+        self.record_step(start, || {
+            format!("creating table {} with an owner", table.name)
+        });
+        self.fill_table(table);
+    }
+
     pub(crate) fn delete_table(&mut self, name: &str) {
         let start = self.next_offset();
         self.chain
@@ -133,6 +149,10 @@ impl Transaction {
         } else {
             self.flush_rules(table.name);
         }
+        self.fill_table(table);
+    }
+
+    fn fill_table(&mut self, table: &Table) {
         for set in &table.sets {
             self.add_set(table.name, set.name, set.family);
         }
@@ -355,7 +375,14 @@ impl Transaction {
         });
     }
 
-    pub(crate) fn commit(mut self) -> Result<(), NftError> {
+    pub(crate) fn commit(self) -> Result<(), NftError> {
+        self.commit_with(exchange)
+    }
+
+    pub(crate) fn commit_with(
+        mut self,
+        exchange: impl FnOnce(&[u8], usize) -> nix::Result<Option<(Errno, Vec<u8>)>>,
+    ) -> Result<(), NftError> {
         if self.steps.is_empty() {
             return Ok(());
         }
@@ -382,16 +409,28 @@ impl Transaction {
 /// Sends a batch, and returns the kernel's first error with the message that it quotes. Uses its own socket, because
 /// the batch and all its ACKs must fit into the buffers at once, and the library's buffers fit only about 250 steps.
 pub(crate) fn exchange(batch: &[u8], steps: usize) -> nix::Result<Option<(Errno, Vec<u8>)>> {
-    let netlink = socket(
+    exchange_on(&open_socket()?, batch, steps)
+}
+
+pub(crate) fn open_socket() -> nix::Result<OwnedFd> {
+    socket(
         AddressFamily::Netlink,
         SockType::Raw,
         SockFlag::SOCK_CLOEXEC,
         SockProtocol::NetlinkNetFilter,
-    )?;
+    )
+}
+
+/// After an error, further replies may be left in the socket.
+pub(crate) fn exchange_on(
+    netlink: &OwnedFd,
+    batch: &[u8],
+    steps: usize,
+) -> nix::Result<Option<(Errno, Vec<u8>)>> {
     let buffer_size = MAX_REPLY_SIZE + batch.len() + steps * BUFFER_PER_STEP;
     // Fails in a user namespace, where probes are not tagged and the default size is enough.
-    _ = setsockopt(&netlink, sockopt::SndBufForce, &buffer_size);
-    _ = setsockopt(&netlink, sockopt::RcvBufForce, &buffer_size);
+    _ = setsockopt(netlink, sockopt::SndBufForce, &buffer_size);
+    _ = setsockopt(netlink, sockopt::RcvBufForce, &buffer_size);
     send(netlink.as_raw_fd(), batch, MsgFlags::empty())?;
     // The kernel has processed the batch by now. Each reply is a header, an errno or 0, and the quoted request.
     let mut buffer = vec![0; MAX_REPLY_SIZE];

@@ -150,6 +150,13 @@ impl Host {
 }
 
 /// The capture plan, as this kernel can load it.
+/// The names of the copies that `watch` holds of the tables of [`plan`].
+pub(super) const COPIED_TABLES: [&str; 3] = [
+    "culvert-watch-mangle",
+    "culvert-watch-nat",
+    "culvert-watch-raw",
+];
+
 pub(super) fn plan(options: &MachineOptions) -> PodPlan {
     let mut plan = machine_plan(options);
     if *LACKS_TPROXY {
@@ -172,6 +179,7 @@ fn read_tables() -> anyhow::Result<Vec<Table>> {
     let mut tables = firewall::read()?;
     tables.retain(|table| {
         ![MANGLE_TABLE, NAT_TABLE, RAW_TABLE, BRIDGES_TABLE].contains(&&*table.name)
+            && !COPIED_TABLES.contains(&&*table.name)
     });
     for version in FAMILIES.map(version) {
         for name in xtables::names(version)? {

@@ -1,6 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 //! `redirect machine watch`: restores the rules and routes that `apply` has installed, as soon as the kernel reports a change.
 //!
+//! It also holds a copy of the tables that a firewall's `flush ruleset` cannot remove, so that traffic stays captured until then.
+//! The originals must outlive this process, and `apply` must be able to change them, so they have no owner.
+//!
 //! It decides nothing again. In the middle of a firewall reload, `apply` would find no firewall and open the tunnel port.
 
 use std::collections::BTreeSet;
@@ -16,6 +19,8 @@ use capture::contract::{
 };
 use nftables::ApplyOutcome;
 use nftables::conntrack::{self, TrackedFlow, Tuple};
+use nftables::model::Table;
+use nftables::owned::OwnedTables;
 use nix::errno::Errno;
 use nix::poll::{PollFd, PollFlags, poll};
 use nix::sys::socket::{
@@ -46,10 +51,11 @@ pub(super) fn run() -> anyhow::Result<Infallible> {
         None => eprintln!("there is nothing to restore until `redirect machine apply` has run"),
     }
 
+    let mut copies = OwnedTables::default();
     let mut backoff = Duration::ZERO;
     loop {
         let start = Instant::now();
-        match restore(&netns) {
+        match restore(&netns, &mut copies) {
             Ok(restored) if restored.is_empty() => {
                 // A machine with constant changes of its own must not keep a CPU busy.
                 std::thread::sleep(start.elapsed());
@@ -66,12 +72,20 @@ pub(super) fn run() -> anyhow::Result<Infallible> {
 }
 
 /// Returns what had to be restored.
-fn restore(netns: &Netns) -> anyhow::Result<Vec<&'static str>> {
+fn restore(netns: &Netns, copies: &mut OwnedTables) -> anyhow::Result<Vec<&'static str>> {
     let applied = AppliedOptions::lock(netns).context(applied::DIRECTORY)?;
     let Some(options) = applied.read().context(applied::DIRECTORY)? else {
+        *copies = OwnedTables::default();
         return Ok(Vec::new());
     };
     let plan = host::plan(&options);
+    let tables = plan.tables.iter().cloned().zip(host::COPIED_TABLES);
+    let tables = tables.map(|(table, name)| Table { name, ..table });
+    if let Err(error) = copies.replace(tables.collect()) {
+        eprintln!(
+            "warning: a firewall reload will interrupt the capture, because tables with an owner need Linux 5.12: {error}"
+        );
+    }
 
     let mut restored = Vec::new();
     if nftables::apply(&plan.tables, &POD_TABLES)? != ApplyOutcome::Unchanged {

@@ -84,5 +84,17 @@ pub(super) fn restores_its_capture(machine: &Machine) -> Result<Process> {
     }
     require_denied("node-a", own(ECHO))?;
     echo("shop/client", own(ECHO))?;
+
+    // A stopped process repairs nothing, so this is the moment between a reload and its repair.
+    shell("pkill -STOP -f '^[^ ]*redirect machine watch'")?;
+    shell(RELOAD)?;
+    ensure!(state().is_err(), "the capture rules are still there");
+    require_denied("node-a", own(ECHO))?;
+    echo("shop/client", own(ECHO))?;
+    shell("pkill -CONT -f '^[^ ]*redirect machine watch'")?;
+    eventually("the repair", HANG_TIMEOUT, || {
+        ensure!(state()? == before);
+        Ok(())
+    })?;
     Ok(watch)
 }
