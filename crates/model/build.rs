@@ -3,7 +3,7 @@
 
 use std::path::PathBuf;
 
-const SCHEMAS: [&str; 8] = [
+const SCHEMAS: [&str; 9] = [
     "istio/workload.proto",
     "istio/security.proto",
     "mesh/waypoint.proto",
@@ -12,6 +12,7 @@ const SCHEMAS: [&str; 8] = [
     "mesh/plugin.proto",
     "mesh/cluster.proto",
     "mesh/connection_logs.proto",
+    "mesh/machine.proto",
 ];
 
 fn main() -> Result<(), Box<dyn std::error::Error>> {

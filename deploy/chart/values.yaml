@@ -62,18 +62,9 @@ multiCluster:
   trustDomains: {}
 networkPolicy:
   # Whether ztunnels and waypoints enforce Kubernetes NetworkPolicies on the ports and peers inside tunnels
-  # (docs/guides/network-policy.md).
+  # (docs/guides/network-policy.md). On Culvert's pod network they do in any case, except in an install beside Istio.
   enforce: false
-  # Whether the IPAM agent lets tunnels pass, and leaves their traffic to the mesh. On a running cluster, set it only after
-  # `enforce` has been rolled out.
-  passTunnels: false
-  # Whether the IPAM agent enforces CiliumNetworkPolicies as far as they translate, and with `enforce` the mesh too. It needs
-  # Culvert's pod network.
-  cilium: false
 capture:
-  # Whether connect() succeeds only if the server accepts. The label culvert.io/hold-syn of a namespace or a pod overrides it
-  # (docs/application-behaviour.md).
-  holdSyn: false
   # The namespaces whose pods may exempt ports and addresses from capture, and so from policy, with Istio's
   # traffic.sidecar.istio.io/exclude* annotations (docs/application-behaviour.md).
   trafficExclusionNamespaces: []
@@ -81,7 +72,7 @@ egress:
   # What ztunnel does with a TCP connection that leaves the cluster, unless a ServiceEntry lists its destination: allow, audit
   # or deny. The label culvert.io/egress of a namespace can only be stricter (docs/guides/egress-and-dns.md).
   mode: allow
-  # The namespaces whose ServiceEntries count for all pods, besides the root namespace.
+  # The namespaces whose ServiceEntries count for all pods, and may lead their calls elsewhere, besides the root namespace.
   serviceEntryNamespaces: []
 udp:
   # Whether namespaces and pods with the label culvert.io/udp=enabled have their UDP tunnelled (docs/guides/udp.md).

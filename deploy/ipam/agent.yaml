@@ -146,6 +146,7 @@ spec:
         - {"name":"RUST_BACKTRACE","value":"1"}
         - {"name":"LOG_FORMAT","value":"json"}
         - {"name":"CILIUM_IPAM","value":"cluster-pool"}
+        - {"name":"CILIUM_MESH_ENFORCES_NETWORK_POLICY","value":"true"}
         - {"name":"CILIUM_WRITE_CNI_CONF_WHEN_READY","value":"/host/etc/cni/net.d/10-culvert.conflist"}
         ports:
         - {name: admin, containerPort: 9879}

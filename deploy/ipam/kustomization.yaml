@@ -6,8 +6,22 @@ components:
 - services
 resources:
 - operator-rbac.yaml
+- policies-rbac.yaml
 - agent.yaml
 patches:
+# The agents let the mesh's tunnels pass, so the mesh enforces the same policies inside them.
+- patch: |-
+    apiVersion: apps/v1
+    kind: Deployment
+    metadata: {name: istiod, namespace: istio-system}
+    spec:
+      template:
+        spec:
+          containers:
+          - name: discovery
+            env:
+            - {name: ENFORCE_NETWORK_POLICY, value: "true"}
+            - {name: ENFORCE_CILIUM_NETWORK_POLICY, value: "true"}
 - patch: |-
     apiVersion: apps/v1
     kind: Deployment

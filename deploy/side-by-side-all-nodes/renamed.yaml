@@ -38,6 +38,10 @@ rules:
 - apiGroups: [gateway.networking.k8s.io]
   resources: [backendtlspolicies, gatewayclasses, gateways, grpcroutes, httproutes, tcproutes, tlsroutes]
   verbs: [list, watch]
+# So that ztunnel sends no plaintext to a Service that it has not yet heard of.
+- apiGroups: [networking.k8s.io]
+  resources: [servicecidrs]
+  verbs: [list, watch]
 # To enforce NetworkPolicies, or else to report one that blocks HBONE. To report the Istio kinds that have no effect here.
 - apiGroups: [networking.k8s.io]
   resources: [networkpolicies]
@@ -170,7 +174,12 @@ rules:
   resources: [secrets]
   resourceNames: [cacerts, istio-ca-secret]
   verbs: [get]
-# The self-signed root is created once. RBAC cannot restrict `create` by resource name.
+# The active CA, while a step of a root rotation is delayed.
+- apiGroups: [""]
+  resources: [secrets]
+  resourceNames: [istiod-lite-delayed-ca]
+  verbs: [get, patch, delete]
+# That and the self-signed root are created. RBAC cannot restrict `create` by resource name.
 - apiGroups: [""]
   resources: [secrets]
   verbs: [create]

@@ -42,7 +42,6 @@ spec:
     - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
     - {name: RUST_LOG, value: info}
     - {name: RUST_BACKTRACE, value: "1"}
-    - {name: HOLD_SYN, value: $(LAB_HOLD_SYN)}
     - {name: TRAFFIC_EXCLUSION_NAMESPACES, value: excluding}
     securityContext:
       capabilities: {drop: [ALL], add: [NET_ADMIN, NET_RAW, SYS_PTRACE, SYS_ADMIN, DAC_OVERRIDE]}
@@ -124,7 +123,6 @@ spec:
     - {name: POD_NAMESPACE, valueFrom: {fieldRef: {fieldPath: metadata.namespace}}}
     - {name: RUST_LOG, value: info}
     - {name: RUST_BACKTRACE, value: "1"}
-    - {name: HOLD_SYN, value: $(LAB_HOLD_SYN)}
     - {name: TRAFFIC_EXCLUSION_NAMESPACES, value: excluding}
     securityContext:
       capabilities: {drop: [ALL], add: [NET_ADMIN, NET_RAW, SYS_PTRACE, SYS_ADMIN, DAC_OVERRIDE]}

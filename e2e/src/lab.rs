@@ -424,7 +424,11 @@ async fn apply_built_in(
             .await
             .with_context(|| format!("built-in {name}"))?;
     }
-    for (name, text) in manifests::multi_cluster(layout, cluster) {
+    let ranges = (!options.api_server).then(manifests::service_ranges);
+    for (name, text) in manifests::multi_cluster(layout, cluster)
+        .into_iter()
+        .chain(ranges)
+    {
         let documents = options.cluster.adapt(manifests::documents(&text)?)?;
         objects
             .apply(name, &linkerd::to_manifest(&documents))

@@ -36,6 +36,12 @@ pub const BUILT_IN: [(&str, &str); 4] = [
     ("policies.yaml", include_str!("../manifests/policies.yaml")),
 ];
 
+/// What an API server would create itself.
+pub(crate) fn service_ranges() -> (&'static str, String) {
+    let text = include_str!("../manifests/service-ranges.yaml");
+    ("service-ranges.yaml", text.to_owned())
+}
+
 /// A cluster's additional manifests in a lab with two clusters.
 pub(crate) fn multi_cluster(layout: Layout, cluster: Cluster) -> Vec<(&'static str, String)> {
     let services = (

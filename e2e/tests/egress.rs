@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Default-deny egress at ztunnel. The outside server is the host `resolver`, which every name `host-*.lab.example` leads to.
+//! What ztunnel does not let leave a pod. The outside server is the host `resolver`, which every name `host-*.lab.example` leads to.
 
 #![expect(clippy::unwrap_used, reason = "a test's helpers may end the test")]
 
@@ -9,6 +9,7 @@ use anyhow::{Result, ensure};
 use e2e::handle::{HANG_TIMEOUT, Lab, SharedLab, eventually};
 use e2e::topology::{Node, resolver};
 use e2e::workloads::dns::client::ResolveReport;
+use e2e::workloads::traffic::Outcome;
 
 const E2E: &str = env!("CARGO_BIN_EXE_e2e");
 const LISTED_PORT: u16 = 7443;
@@ -223,4 +224,75 @@ fn under_the_operators_deny_only_listed_namespaces_open_hosts() -> Result<()> {
     require_denied(lab, &pod, &host("tenant"))?;
     wait_until_allowed(lab, &pod, &host("shared"))?;
     call(lab, &pod, &lab.v4("shop/web-b", 9000)?.to_string())
+}
+
+#[test]
+fn registry_only_denies_what_no_entry_lists() -> Result<()> {
+    let shared = SharedLab::new("egress-registry", E2E);
+    let lab = with_server(shared.lab())?;
+    list(lab, "strict", "host-shared.lab.example", "*")?;
+    lab.apply(
+        "{apiVersion: v1, kind: ConfigMap, metadata: {name: istio, namespace: istio-system}, data: {mesh: 'outboundTrafficPolicy: {mode: REGISTRY_ONLY}'}}",
+    )?;
+    lab.wait_for_workload(Node::A, "shop/client", |it| {
+        it["egress"]["registryOnly"] == true
+    })?;
+
+    require_denied(lab, "shop/client", &host("unlisted"))?;
+    lab.wait_for_log("ztunnel-a", &["host-unlisted.lab.example", "REGISTRY_ONLY"])?;
+    wait_until_allowed(lab, "shop/client", &host("shared"))
+}
+
+#[test]
+fn nothing_leaves_in_plaintext_where_a_rule_asks_for_tls() -> Result<()> {
+    let shared = SharedLab::new("egress-tls", E2E);
+    let lab = with_server(shared.lab())?;
+    list(lab, "shop", "host-bank.lab.example", ".")?;
+    wait_until_allowed(lab, "shop/client", &host("bank"))?;
+
+    lab.apply(
+        "{apiVersion: networking.istio.io/v1, kind: DestinationRule, metadata: {name: bank, namespace: shop},
+          spec: {host: host-bank.lab.example, trafficPolicy: {tls: {mode: SIMPLE}}}}",
+    )?;
+    lab.wait_for_config(Node::A, "the rule", |dump| {
+        ensure!(dump["services"].to_string().contains("shop/bank"));
+        Ok(())
+    })?;
+    require_denied(lab, "shop/client", &host("bank"))?;
+    lab.wait_for_log(
+        "ztunnel-a",
+        &["DestinationRule shop/bank asks for TLS", "no waypoint"],
+    )
+}
+
+#[test]
+fn no_plaintext_reaches_a_mesh_pod_while_the_control_plane_is_down() -> Result<()> {
+    let shared = SharedLab::new("egress-outage", E2E);
+    let lab = with_server(shared.lab())?;
+    lab.wait_for_ready_pods()?;
+    lab.keep_down("istiod-lite")?;
+
+    lab.apply(
+        "{apiVersion: v1, kind: Service, metadata: {name: orders, namespace: shop},
+          spec: {clusterIP: 10.96.0.99, selector: {app: web}, ports: [{name: tcp, port: 9000}]}}
+---
+{apiVersion: v1, kind: Pod, metadata: {name: late, namespace: shop},
+ spec: {nodeName: node-b, containers: [{name: app, image: culvert/app, readinessProbe: {httpGet: {path: /healthz, port: 8080}}}]}}",
+    )?;
+    wait_until_allowed(lab, "outside/legacy", "10.96.0.99:9000")?;
+    lab.wait_ready("shop/late")?;
+
+    // Without a handshake, the client sends nothing.
+    for target in [
+        "10.96.0.99:9000".to_owned(),
+        lab.v4("shop/late", 9000)?.to_string(),
+    ] {
+        let report = lab.traffic("shop/client", &["echo", &target])?;
+        ensure!(report.outcome == Outcome::Refused, "{target}: {report:?}");
+    }
+    lab.wait_for_log("ztunnel-a", &["10.96.0.99", "has announced no Service"])?;
+    call(lab, "shop/client", &address().to_string())?;
+
+    lab.allow_start("istiod-lite")?;
+    wait_until_allowed(lab, "shop/client", "10.96.0.99:9000")
 }

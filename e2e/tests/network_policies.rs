@@ -13,8 +13,12 @@ use e2e::topology::Node;
 static SHARED: SharedLab = SharedLab::new("network-policies", env!("CARGO_BIN_EXE_e2e"));
 
 fn lab() -> &'static Lab {
-    static ENFORCED: LazyLock<()> =
-        LazyLock::new(|| SHARED.lab().enforce_network_policy().unwrap());
+    static ENFORCED: LazyLock<()> = LazyLock::new(|| {
+        let lab = SHARED.lab();
+        let setting = "EGRESS_SERVICE_ENTRY_NAMESPACES=outside";
+        std::fs::write(lab.state().control_plane_environment(), setting).unwrap();
+        lab.enforce_network_policy().unwrap();
+    });
     LazyLock::force(&ENFORCED);
     SHARED.lab()
 }

@@ -133,10 +133,10 @@ fn assert_reaches(target: &str, service: &str, server: SocketAddr) {
     }
 }
 
-/// Asserts that each of a client's connections is reset, and that its ztunnel logs `reason`.
-fn assert_reset(client: &str, node: Node, target: &str, reason: &str) {
+/// Asserts that each of a client's connections is refused, and that its ztunnel logs `reason`.
+fn assert_refused(client: &str, node: Node, target: &str, reason: &str) {
     for report in lab().require_denied(client, &["echo", target]).unwrap() {
-        assert_eq!(report.outcome, Outcome::Reset, "{report:?}");
+        assert_eq!(report.outcome, Outcome::Refused, "{report:?}");
     }
     let from = lab().v4(client, 0).unwrap().ip();
     let is_match = |entry: &Entry| {
@@ -269,7 +269,7 @@ fn a_host_that_does_not_resolve_fails_with_that_reason() {
     wait_for_service(Node::B, "missing.lab.example", has_endpoint);
     let reason = "missing.lab.example, but it has no address";
     for (client, node) in CLIENTS {
-        assert_reset(client, node, "192.0.2.31:9000", reason);
+        assert_refused(client, node, "192.0.2.31:9000", reason);
     }
 }
 
@@ -382,9 +382,10 @@ metadata: {{name: web, namespace: team}}
     for (client, node) in CLIENTS {
         // Other namespaces do not see the service: their connections pass through to the address, where nothing
         // listens.
-        lab()
-            .require_denied(client, &["echo", &target.to_string()])
+        let report = lab()
+            .traffic(client, &["echo", &target.to_string()])
             .unwrap();
+        assert_eq!(report.connections, 0, "{report:?}");
         let from = lab().v4(client, 0).unwrap().ip();
         let is_passthrough = |entry: &Entry| {
             entry.is_final()
@@ -498,7 +499,7 @@ spec:
             .contains("10.96.9.2")
     });
     for (client, node) in CLIENTS {
-        assert_reset(
+        assert_refused(
             client,
             node,
             "10.96.0.43:9000",

@@ -362,7 +362,7 @@ fn a_native_pod_without_an_hbone_listener_is_never_reached_in_plaintext() {
         .require_denied("shop/client", &["echo", &target.to_string()])
         .unwrap()
     {
-        assert_eq!(report.outcome, Outcome::Reset, "{report:?}");
+        assert_eq!(report.outcome, Outcome::Refused, "{report:?}");
     }
     let traffic = capture.finish().unwrap();
     assert!(

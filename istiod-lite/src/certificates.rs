@@ -3,6 +3,7 @@
 //! the exchange of records between replicas. With an `external` signer, the control plane only has a certificate of its own.
 
 pub(crate) mod authenticator;
+pub(crate) mod delayed;
 pub(crate) mod external;
 mod pods;
 pub(crate) mod reconciler;

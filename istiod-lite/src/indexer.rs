@@ -8,6 +8,7 @@
 pub(crate) mod copies;
 mod dropped;
 mod fetched;
+mod host_ages;
 pub(crate) mod offers;
 pub mod remote;
 pub(crate) mod stored;
@@ -38,6 +39,7 @@ use crate::config::Config;
 use crate::controllers::istiod_detector::IstiodDetector;
 use crate::controllers::jwks::JwksFetcher;
 use crate::controllers::status::{Pace, StatusQueue, StatusSink};
+use crate::held_bytes::HeldBytes;
 use crate::inputs::exchange::CopyExchange;
 use crate::inputs::{Input, UnknownInputs};
 use crate::modules::Modules;
@@ -83,6 +85,7 @@ pub struct SharedState {
     pub(crate) linkerd: Option<crate::linkerd::Support>,
     pub(crate) status_queue: Arc<StatusQueue>,
     pub(crate) modules: Arc<Modules>,
+    pub(crate) held_bytes: Arc<HeldBytes>,
     pub(crate) unknown_inputs: Arc<UnknownInputs>,
     pub(crate) dropped_inputs: Arc<RwLock<DroppedInputs>>,
     /// Why inputs are not stored.
@@ -103,10 +106,12 @@ impl SharedState {
         copies: Arc<CopyExchange>,
     ) -> Self {
         let xds_cache = Arc::new(XdsCache::default());
+        let held_bytes = Arc::new(HeldBytes::new(config.installation.consent.total_budget));
         let modules = Modules::new(
             Arc::clone(&xds_cache),
             Arc::clone(&unknown_inputs),
             config.modules.namespace_bytes,
+            Arc::clone(&held_bytes),
         );
         Self {
             index: Arc::new(RwLock::new(index)),
@@ -119,6 +124,7 @@ impl SharedState {
             linkerd: None,
             status_queue: Arc::default(),
             modules: Arc::new(modules),
+            held_bytes,
             unknown_inputs,
             dropped_inputs: Arc::default(),
             storage_problems: Arc::default(),
@@ -217,6 +223,8 @@ impl Indexer {
         let Some(batch) = self.initial_batch(&drain).await else {
             return Ok(());
         };
+        let ages = host_ages::decode(self.fetched.restored().inputs());
+        self.state.index.write().restore_host_ages(ages);
         let (changes, mut problems) = (self.apply(batch.events), batch.problems);
         let restored = self.fetched.restored().inputs();
         let exports = restored.filter_map(|stored| remote::adopt(&self.state, stored));
@@ -316,6 +324,10 @@ impl Indexer {
                     if let Some(changes) = self.state.linkerd.as_ref().and_then(|linkerd| linkerd.update(&self.state.index)) {
                         self.publish_changes(changes);
                     }
+                    let changes = self.state.index.write().set_held_bytes(self.state.held_bytes.sum());
+                    if let Some(changes) = changes {
+                        self.publish_changes(changes);
+                    }
                     self.check_mixed_ztunnels(&mut mixed_checked);
                     self.check_rules(&mut rule_check, published);
                     let unknown = remote::unknown_clusters(&self.state);
@@ -393,6 +405,7 @@ impl Indexer {
                 changes
             }
         };
+        let changes = changes.merge(index.record_host_ages());
         if let Some(remotes) = &self.remotes {
             remotes.set_interest(&index.interest());
         }

@@ -51,6 +51,8 @@ pub(crate) enum InputKind {
     MeshConfig = 5,
     /// Records when another input stopped being needed.
     Dropped = 6,
+    /// Since when a namespace names its hosts at gateways.
+    HostAges = 7,
 }
 
 impl InputKind {
@@ -72,6 +74,7 @@ impl InputKind {
             Self::WasmModule => "module",
             Self::MeshConfig => "MeshConfig",
             Self::Dropped => "dropped",
+            Self::HostAges => "hosts",
         }
     }
 }

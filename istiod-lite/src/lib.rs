@@ -32,6 +32,7 @@ mod cluster_probe;
 pub mod config;
 mod controllers;
 mod first_release;
+mod held_bytes;
 pub mod indexer;
 mod inputs;
 mod linkerd;

@@ -28,6 +28,7 @@ use wasm_fetch::{FetchError, Fetcher, Module};
 
 use self::catalog::{Catalog, Fetch};
 use crate::config::ModulesConfig;
+use crate::held_bytes::HeldBytes;
 use crate::inputs::{Input, StoredInput, UnknownInputs};
 use crate::xds::cache::XdsCache;
 
@@ -58,9 +59,14 @@ pub(crate) struct FetchSettings {
 }
 
 impl Modules {
-    pub(crate) fn new(cache: Arc<XdsCache>, unknown: Arc<UnknownInputs>, budget: usize) -> Self {
+    pub(crate) fn new(
+        cache: Arc<XdsCache>,
+        unknown: Arc<UnknownInputs>,
+        budget: usize,
+        held: Arc<HeldBytes>,
+    ) -> Self {
         Self {
-            catalog: Mutex::new(Catalog::new(budget, unknown)),
+            catalog: Mutex::new(Catalog::new(budget, held, unknown)),
             cache,
             changed: Notify::new(),
         }

@@ -47,6 +47,9 @@ pub const INPUT_COPIES_NONCE: &str = "copies";
 /// Type URL of [`telemetry::ConnectionLogs`] resources.
 pub const CONNECTION_LOGS_TYPE_URL: &str = "type.googleapis.com/culvert.telemetry.ConnectionLogs";
 
+/// Type URL of the [`machine::RevocationLists`] resource.
+pub const REVOCATION_LISTS_TYPE_URL: &str = "type.googleapis.com/culvert.machine.RevocationLists";
+
 /// How often a machine calls [`machine`]'s `Report`.
 pub const MACHINE_REPORT_INTERVAL: std::time::Duration = std::time::Duration::from_secs(5);
 

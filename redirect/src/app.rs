@@ -86,7 +86,6 @@ pub async fn run(config: Config) -> anyhow::Result<()> {
             enrolment: config.enrolment,
             families: config.host.families,
             dns: config.dns,
-            syns: config.syns,
             exclusion_namespaces: config.exclusion_namespaces,
             denies_egress: config.denies_egress,
             probe_sources: host.options.probe_sources,

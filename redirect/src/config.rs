@@ -18,7 +18,7 @@ use crate::cni::install::conflist;
 use crate::cni::install::conflist::{DesiredConfig, InstallMode};
 use crate::cni::plugin::DAEMON_SET;
 use crate::enroll::{EnrolmentSettings, LinkerdAnnotations, parse_selectors};
-use crate::rules::plan::{Dns, Families, HostOptions, Syns};
+use crate::rules::plan::{Dns, Families, HostOptions};
 use crate::rules::probes::{ProbeMode, ProbeSources};
 
 const SELECTORS: &str = "AMBIENT_ENABLEMENT_SELECTOR";
@@ -35,7 +35,6 @@ pub struct Config {
     /// The text of its selectors, unless they are the default.
     pub(crate) selectors: Option<String>,
     pub(crate) dns: Dns,
-    pub(crate) syns: Syns,
     pub(crate) exclusion_namespaces: Vec<String>,
     pub(crate) denies_egress: bool,
     /// `probe_key` is unset here. It is filled in once the self-test shows that the kernel can tag probes.
@@ -97,7 +96,6 @@ impl Config {
             health: reader.parse("HEALTH_ADDRESS"),
             monitoring: reader.parse("MONITORING_ADDRESS"),
             dns: reader.select_by_bool("AMBIENT_DNS_CAPTURE", Dns::Captured, Dns::Untouched),
-            syns: reader.select_by_bool("HOLD_SYN", Syns::Held, Syns::Passed),
             exclusion_namespaces: reader.list("TRAFFIC_EXCLUSION_NAMESPACES"),
             denies_egress: &*reader.choice("EGRESS_MODE") == "deny",
             host: HostOptions {

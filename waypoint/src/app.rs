@@ -68,7 +68,7 @@ pub async fn run(mut config: Config, logs: Logs) -> anyhow::Result<()> {
         None => Signer::Ca(Arc::new(IstioCa::for_own_identity(ca))),
     };
     let certificates =
-        bootstrap::start_certificates(&config.certificates, signer, &metrics, &readiness)?;
+        bootstrap::start_certificates(&config.certificates, signer, None, &metrics, &readiness)?;
     certificates.prefetch(config.local.identity.clone());
     let state = Arc::new(SharedState::new());
     let workers = Workers::start(config.workers)?;

@@ -95,8 +95,12 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     });
     let mesh = Arc::new(MeshState::new(Store::new(config.node.name.as_deref())));
     let signer = |ca| signer::choose(&config, dedicated.as_ref(), &mesh, ca);
+    let pushed_lists = dedicated
+        .as_ref()
+        .map(|_| bootstrap::PushedLists::default());
+    let pushed = pushed_lists.as_ref();
     let certificates =
-        bootstrap::start_certificates(&config.certificates, signer, &metrics, &readiness)?;
+        bootstrap::start_certificates(&config.certificates, signer, pushed, &metrics, &readiness)?;
     if let Some(local) = &config.local {
         let loaded = load_local(local)?;
         let changes = mesh.update(|store| loaded.load_into(store));
@@ -182,7 +186,8 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
     let hot_restart =
         HotRestart::start(&config, routes, predecessors, &readiness, &admin_drain).await?;
 
-    let handlers = xds_handlers(&mesh, &certificates, &recorder, demand);
+    let mut handlers = xds_handlers(&mesh, &certificates, &recorder, demand);
+    handlers.extend(pushed_lists.map(|lists| Box::new(lists) as _));
     let plane = config.xds.clone().map(ControlPlane::new).transpose();
     let synced = plane.context("XDS_ADDRESS")?.map(|plane| {
         let plane = match &dedicated {

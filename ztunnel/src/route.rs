@@ -17,6 +17,7 @@
 //!    │    └─ no endpoint ──────────────────────► Rejected
 //!    │         any of these, if the endpoint has only a host name: Unresolved, completed after a DNS lookup
 //!    │         a declared endpoint at a mesh pod's address or a cluster IP: routed again, to that address
+//!    ├─ any other address in a Service range ──► Rejected
 //!    └─ anything else ─────────────────────────► Passthrough
 //! ```
 
@@ -179,6 +180,12 @@ pub enum RouteError {
         "{0} leads to a pod or Service that took UDP in tunnels and is deleted, so it gets no plaintext"
     )]
     DeletedUdpServer(SocketAddr),
+    #[error(
+        "{0} is in the cluster's range for Services, but the control plane has announced no Service with that address"
+    )]
+    UnknownService(IpAddr),
+    #[error(transparent)]
+    MissingTls(#[from] mesh::egress::MissingTls),
     #[error("service {service} cannot take the connection: {reason}")]
     NoEndpoint {
         service: NamespacedHostname,
@@ -240,6 +247,7 @@ impl RouteError {
             Self::NoHopEndpoint { .. } | Self::NoAddress(_) | Self::NoGateway { .. } => {
                 Code::NoUsableEndpoint
             }
+            Self::MissingTls(_) => Code::NoWaypoint,
             _ => Code::NoRoute,
         }
     }

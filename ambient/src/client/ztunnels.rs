@@ -303,6 +303,12 @@ impl MeshPods {
     pub(crate) fn agent_variable(&self, name: &str) -> Option<&str> {
         self.agents.first()?.variables.get(name).map(String::as_str)
     }
+
+    /// A setting of the control plane.
+    pub(crate) fn control_variable(&self, name: &str) -> Option<&str> {
+        let replica = self.replicas.first()?;
+        replica.variables.get(name).map(String::as_str)
+    }
 }
 
 impl Pod {

@@ -104,6 +104,33 @@ impl ReloadableCa {
         })
     }
 
+    /// The active CA, while a step of a rotation is delayed. The next process needs it for [`Self::resume`].
+    pub fn delayed(&self) -> Option<CaMaterial> {
+        let desired = self.desired.lock();
+        let active = self.active();
+        let material = &active.signing.material;
+        (!desired.blocked.is_empty()).then(|| material.with_roots(active.root_bundle_pem()))
+    }
+
+    /// Goes on with the CA that an earlier process had active, so that its delayed steps still wait. Call it before the first
+    /// certificate is issued. A CA without a common root is no rotation, and is taken as it is.
+    ///
+    /// # Errors
+    /// The material is unusable.
+    pub fn resume(&self, delayed: &CaMaterial, now: SystemTime) -> Result<(), CaError> {
+        let earlier = Ca::load(delayed, self.lifetimes)?;
+        earlier.verify(&self.names)?;
+        earlier.check_validity(now)?;
+
+        let (own, desired) = (&earlier.bundle.anchors, self.desired().bundle);
+        if own.is_subset(&desired.anchors) || own.is_superset(&desired.anchors) {
+            earlier.log_activation(now);
+            *self.active.write() = earlier;
+            self.replicas.lock().inherited_until = Some(now + self.lifetimes.default);
+        }
+        Ok(())
+    }
+
     /// The revocation lists. They are empty until they are loaded.
     pub fn revocations(&self) -> &Revocations {
         &self.revocations
@@ -164,7 +191,7 @@ impl ReloadableCa {
         self.active.read().clone()
     }
 
-    /// The CA that a new process would start with. During a rotation it may not be active yet.
+    /// The CA of the files or the Secret. During a rotation it may not be active yet.
     pub fn desired(&self) -> Ca {
         self.desired.lock().target.clone()
     }

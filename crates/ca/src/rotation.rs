@@ -214,7 +214,7 @@ fn collect_blockers(
         }
         PeerReplicas::Unknown => {
             count += 1;
-            blockers.push("other replicas, whose state can't be read".to_owned());
+            blockers.push("other or earlier replicas, whose state can't be read".to_owned());
         }
     }
     (count, blockers)

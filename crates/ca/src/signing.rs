@@ -238,6 +238,8 @@ pub struct Ca {
 pub(crate) struct SigningChain {
     issuer: Issuer,
     pub(crate) chain: CertChain,
+    /// What it was loaded from.
+    pub(crate) material: CaMaterial,
 }
 
 /// The roots that are distributed to clients.
@@ -309,7 +311,11 @@ impl Ca {
         let (chain, issuer) = chain::load(material)?;
         Ok(Self {
             bundle: RootBundle::new(chain.roots.clone()),
-            signing: Arc::new(SigningChain { issuer, chain }),
+            signing: Arc::new(SigningChain {
+                issuer,
+                chain,
+                material: material.clone(),
+            }),
             lifetimes,
         })
     }

@@ -107,6 +107,8 @@ pub struct Settings {
     /// Whether the DaemonSets run only on labelled nodes.
     pub labelled_nodes: bool,
     pub openshift: bool,
+    /// Whether the mesh does, inside its tunnels.
+    pub enforces_network_policy: bool,
     pub network: Option<String>,
 }
 

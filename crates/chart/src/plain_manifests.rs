@@ -56,9 +56,20 @@ const GROUPS: &[Group] = &[
                 &["ipam/cidr-groups/rbac.yaml"],
             ),
             ("ipam/crds/crds.yaml", &["ipam/crds/crds.yaml"]),
+            (
+                "ipam/crds/policies.yaml",
+                &["ipam/cilium-policies/crd.yaml"],
+            ),
             ("ipam/l2/l2.yaml", &["ipam/l2/l2.yaml"]),
             ("ipam/node-ipam/rbac.yaml", &["ipam/node-ipam/rbac.yaml"]),
             ("ipam/operator-rbac.yaml", &["ipam/operator-rbac.yaml"]),
+            (
+                "ipam/policies-rbac.yaml",
+                &[
+                    "ipam/cilium-policies/istiod.yaml",
+                    "ipam/cilium-policies/rbac.yaml",
+                ],
+            ),
         ],
     },
     // The other components patch this operator.
@@ -72,22 +83,6 @@ const GROUPS: &[Group] = &[
             (
                 "ipam/services/operator.yaml",
                 &["ipam/services/operator.yaml"],
-            ),
-        ],
-    },
-    Group {
-        values: "ipam.enabled=true,networkPolicy.enforce=true,networkPolicy.cilium=true",
-        files: &[
-            (
-                "ipam/cilium-policies/crd.yaml",
-                &["ipam/cilium-policies/crd.yaml"],
-            ),
-            (
-                "ipam/cilium-policies/rbac.yaml",
-                &[
-                    "ipam/cilium-policies/istiod.yaml",
-                    "ipam/cilium-policies/rbac.yaml",
-                ],
             ),
         ],
     },

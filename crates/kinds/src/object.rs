@@ -328,6 +328,7 @@ objects! {
         ServiceAccount, "serviceaccounts", Namespace, Mesh, Managed, Absent, "", ["v1"];
         ConfigMap, "configmaps", Namespace, Mesh, ByName, Absent, "", ["v1"];
         Pod, "pods", Namespace, Mesh, Objects, Foreign, "", ["v1"];
+        ServiceCIDR, "servicecidrs", Cluster, Mesh, Objects, Foreign, "networking.k8s.io", ["v1"];
         Service, "services", Namespace, Mesh, Objects, Shared, "", ["v1"];
         Deployment, "deployments", Namespace, Mesh, Managed, Foreign, "apps", ["v1"];
         HorizontalPodAutoscaler, "horizontalpodautoscalers", Namespace, Mesh, Managed, Foreign, "autoscaling", ["v2", "v1"];

@@ -337,6 +337,24 @@ impl<'c> RequestContext<'c> {
             None => (self.default_target(port), None),
         };
 
+        let client_namespace = self.downstream.peer.namespace();
+        if let Some(forward) = forward
+            && let Some(table) = port.and_then(|port| port.replaced_table(client_namespace))
+            && let Some(found) = table.find(&request.route_attrs(self.downstream))
+            && let Some(limit) = &found.rule.limit
+            && forward
+                .rule
+                .limit
+                .as_ref()
+                .is_none_or(|own| own.route != limit.route)
+        {
+            let headers = &request.head.headers;
+            Box::pin(filter::apply_replaced_limit(
+                self, &policies, found.rule, headers,
+            ))
+            .await?;
+        }
+
         if self.downstream.outside().is_some() {
             target.protocol = ingress::upstream_protocol(target.protocol, &request.head.headers);
         }

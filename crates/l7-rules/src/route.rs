@@ -456,6 +456,16 @@ impl Port {
         specific.or(self.default_table.as_ref())
     }
 
+    /// The service's own HTTP routes, if the clients in a namespace have others.
+    pub fn replaced_table(&self, client_namespace: &str) -> Option<&HttpTable> {
+        match &self.default_table {
+            Some(Table::Http(table)) if self.by_namespace.contains_key(client_namespace) => {
+                Some(table)
+            }
+            _ => None,
+        }
+    }
+
     /// Whether its routes reject all traffic, as when a plugin is invalid or a traffic policy is unsupported.
     pub fn rejects_all(&self) -> bool {
         self.by_namespace.is_empty()

@@ -138,6 +138,8 @@ struct WorkloadDump<'a> {
     draining: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     exclusions: Option<&'a crate::workload::Exclusions>,
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    service_ranges: &'a [ipnet::IpNet],
     #[serde(skip_serializing_if = "Option::is_none")]
     egress: Option<&'a crate::workload::EgressPolicy>,
     #[serde(skip_serializing_if = "is_default")]
@@ -194,6 +196,7 @@ impl Serialize for Workload {
             udp_tunnel: self.udp_tunnel,
             draining: self.draining,
             exclusions: self.exclusions.as_deref(),
+            service_ranges: &self.service_ranges,
             egress: self.egress.as_deref(),
             east_west_gateway: self.east_west_gateway,
             remote_ingresses: strings(&self.remote_ingresses),
@@ -219,6 +222,8 @@ struct ServiceDump<'a> {
     load_balancer_ips: &'a [std::net::IpAddr],
     #[serde(skip_serializing_if = "<[_]>::is_empty")]
     withdrawn_addresses: &'a [std::net::IpAddr],
+    #[serde(skip_serializing_if = "<[_]>::is_empty")]
+    required_tls: &'a [crate::service::RequiredTls],
     ports: &'a Ports,
     #[serde(skip_serializing_if = "Vec::is_empty")]
     subject_alt_names: Vec<String>,
@@ -253,6 +258,7 @@ impl<'a> ServiceDump<'a> {
             cidr_vips: &service.cidr_vips,
             load_balancer_ips: service.balancer_addresses(),
             withdrawn_addresses: &service.withdrawn_addresses,
+            required_tls: &service.required_tls,
             ports: &service.ports,
             subject_alt_names: strings(&service.subject_alt_names),
             weighted_waypoints: &service.weighted_waypoints,

@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Default-deny egress: whether a connection leaves the cluster, which objects list its destination, and whether they count.
+//! Also whether it would leave without the TLS that a DestinationRule asks for.
 //!
 //! A tunnel to a workload always ends in the mesh, so only plain connections and those to a waypoint are checked.
 
@@ -37,7 +38,58 @@ pub struct Outside {
     pub listed_by_other_name: Vec<Arc<Service>>,
 }
 
+/// A connection that would be plaintext, although a DestinationRule asks for TLS.
+#[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
+#[error(
+    "DestinationRule {rule} asks for TLS to {host} port {port}, which only a waypoint originates, and no waypoint serves that address"
+)]
+pub struct MissingTls {
+    /// NAMESPACE/NAME.
+    pub rule: String,
+    host: Arc<str>,
+    port: u16,
+}
+
 impl Call {
+    /// `name` yields the name that the client has last resolved to the original address.
+    pub fn missing_tls(
+        self,
+        store: &Store,
+        client: &Workload,
+        name: impl FnOnce() -> Option<String>,
+    ) -> Option<MissingTls> {
+        if self.next_hop == NextHop::Waypoint {
+            return None;
+        }
+
+        let namespace = Some(&*client.namespace);
+        let named = || {
+            matching_hosts(&name()?).find_map(|host| {
+                let services = store.services_by_host(&host);
+                let visible = services.filter(|service| service.is_visible_to(namespace));
+                visible.max_by_key(|service| {
+                    (service.namespace == client.namespace, service.canonical)
+                })
+            })
+        };
+        let addressed = store.service_by_vip(&client.network, self.original.ip(), namespace);
+        let port = self.original.port();
+        let check = |service: &Arc<Service>| {
+            Some(MissingTls {
+                rule: service.tls_rule(&client.namespace, port)?.to_owned(),
+                host: Arc::clone(&service.hostname),
+                port,
+            })
+        };
+        match addressed {
+            Some(service) if service.cidr_vips.is_empty() => check(service),
+            // A range may hold many hosts.
+            _ => addressed
+                .and_then(check)
+                .or_else(|| named().and_then(check)),
+        }
+    }
+
     /// `None` if the call stays in the cluster. `names` yields the names that the client has resolved to the original
     /// address, the latest first.
     pub fn outside(
@@ -155,7 +207,7 @@ pub fn is_listed_name(store: &Store, client: &Workload, name: &str) -> bool {
         service.namespace == client.namespace
             || client.egress.as_ref().is_none_or(|policy| {
                 let mut counted = policy.entry_namespaces.iter();
-                counted.any(|namespace| *service.namespace == **namespace)
+                policy.registry_only || counted.any(|namespace| *service.namespace == **namespace)
             })
     };
     matching_hosts(name).any(|host| {
@@ -181,6 +233,20 @@ pub fn matching_hosts(name: &str) -> impl Iterator<Item = String> {
 impl EgressPolicy {
     /// `None` if the pods of `namespace` may connect to the destination.
     pub fn check(&self, namespace: &str, destination: &Outside) -> Option<Violation> {
+        if self.registry_only
+            && destination.listed_by.is_empty()
+            && destination.listed_by_other_name.is_empty()
+        {
+            return Some(Violation {
+                mode: EgressMode::Deny,
+                set_by: SetBy::RegistryOnly,
+                host: destination.host.clone(),
+                port: destination.port,
+                counted: Vec::new(),
+                uncounted: None,
+            });
+        }
+
         let is_listed_in = |namespace: &str| {
             let by_host = destination.listed_by.iter();
             let mut services = by_host.chain(&destination.listed_by_other_name);
@@ -193,9 +259,9 @@ impl EgressPolicy {
         let mut counted = self.entry_namespaces.clone();
         let (mode, set_by) = if self.namespace > self.mesh && !is_listed_in(namespace) {
             counted.insert(0, namespace.to_owned());
-            (self.namespace, Some(namespace.to_owned()))
+            (self.namespace, SetBy::Namespace(namespace.to_owned()))
         } else {
-            (self.mesh, None)
+            (self.mesh, SetBy::Mesh)
         };
         (mode != EgressMode::Allow).then(|| Violation {
             mode,
@@ -209,13 +275,19 @@ impl EgressPolicy {
     }
 }
 
+#[derive(Debug, Clone, PartialEq, Eq)]
+enum SetBy {
+    Mesh,
+    Namespace(String),
+    RegistryOnly,
+}
+
 /// A connection that an egress mode denies or reports.
 #[derive(Debug, Clone, PartialEq, Eq)]
 pub struct Violation {
     /// Not [`EgressMode::Allow`].
     pub mode: EgressMode,
-    /// The namespace that sets the mode. `None` if it is the mesh's.
-    set_by: Option<String>,
+    set_by: SetBy,
     host: String,
     port: u16,
     /// The namespaces whose entries count.
@@ -233,8 +305,13 @@ impl fmt::Display for Violation {
         };
         write!(f, "egress to {host} port {port} {effect} by ")?;
         match &self.set_by {
-            Some(namespace) => write!(f, "the namespace {namespace}")?,
-            None => f.write_str("the mesh")?,
+            SetBy::Namespace(namespace) => write!(f, "the namespace {namespace}")?,
+            SetBy::Mesh => f.write_str("the mesh")?,
+            SetBy::RegistryOnly => {
+                return f.write_str(
+                    "REGISTRY_ONLY: no ServiceEntry that the client can see lists that host and port",
+                );
+            }
         }
 
         write!(

@@ -95,6 +95,7 @@ impl Interner {
             member: _,
             linkerd: _,
             exclusions: _,
+            service_ranges: _,
             egress: _,
             network_policy,
             peer_authentication: _,

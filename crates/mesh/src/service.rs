@@ -46,6 +46,7 @@ pub struct Service {
     pub balancer: Option<Box<Balancer>>,
     /// The addresses in its EndpointSlices whose pods took UDP in tunnels and are gone.
     pub withdrawn_addresses: Box<[IpAddr]>,
+    pub required_tls: Box<[RequiredTls]>,
     /// How an endpoint is chosen.
     pub load_balancer: LoadBalancer,
     /// The IP families that its endpoints may use.
@@ -65,6 +66,16 @@ pub struct ServiceEntryInfo {
     pub created: i64,
     /// The namespaces that it is exported to. If empty, only [`Service::visibility`] applies.
     pub export_to: Vec<String>,
+}
+
+/// The ports for which a DestinationRule asks for TLS, which only a waypoint originates.
+#[derive(Debug, Clone, PartialEq, Eq, Serialize)]
+pub struct RequiredTls {
+    /// That of the clients. Empty for those of all namespaces without an item of their own.
+    pub namespace: String,
+    pub ports: Vec<u32>,
+    /// NAMESPACE/NAME.
+    pub rule: String,
 }
 
 /// A cloud's or the cluster's load balancer, whose addresses nodes translate like a cluster IP.
@@ -92,6 +103,18 @@ impl Service {
             || self.load_balancer.health_policy == HealthPolicy::AllowAll
     }
 
+    /// The DestinationRule that forbids plaintext from a namespace to a port.
+    pub fn tls_rule(&self, client_namespace: &str, port: u16) -> Option<&str> {
+        let item = |namespace: &str| {
+            self.required_tls
+                .iter()
+                .find(|it| it.namespace == namespace)
+        };
+        let required = item(client_namespace).or_else(|| item(""))?;
+        let is_required = required.ports.contains(&port.into());
+        is_required.then_some(&required.rule)
+    }
+
     pub fn balancer_addresses(&self) -> &[IpAddr] {
         self.balancer
             .as_ref()
@@ -116,6 +139,7 @@ impl Service {
             member_of: None,
             balancer: None,
             withdrawn_addresses: Box::default(),
+            required_tls: Box::default(),
             load_balancer: LoadBalancer::default(),
             ip_families: IpFamilies::Automatic,
             canonical: false,

@@ -100,6 +100,8 @@ pub struct WorkloadTemplate {
     pub exclusions: Option<Box<Exclusions>>,
     /// `None` if it may connect to any destination outside the cluster.
     pub egress: Option<Box<EgressPolicy>>,
+    /// The ranges of its cluster's Services, if it is a captured pod.
+    pub service_ranges: Box<[ipnet::IpNet]>,
     /// What NetworkPolicies can match. `None` unless it is a pod of this cluster, and the mesh enforces them.
     pub network_policy: Option<Arc<network_policy::Pod>>,
     /// NAMESPACE/NAME of the PeerAuthentication that sets its mode, if the control plane names it.
@@ -173,6 +175,7 @@ impl Workload {
             linkerd: None,
             exclusions: None,
             egress: None,
+            service_ranges: Box::default(),
             network_policy: None,
             peer_authentication: None,
             udp_tunnel: false,

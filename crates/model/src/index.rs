@@ -59,6 +59,7 @@ use crate::status::{ineffective, proxy_rejected};
 use crate::wellknown;
 
 pub use self::findings::{AffectedTraffic, Findings};
+pub use self::ingress::host_ages::HostAge;
 pub use self::ingress::kubernetes::IngressSupport;
 pub use self::ingress::rollout::MissingKeys;
 pub use self::linkerd::routes::{Outbound, OutboundRoute};
@@ -213,7 +214,27 @@ impl Index {
             .kubernetes
             .support
             .set(IngressSupport::On, &mut self.work);
+        self.state.ingress.host_ages.may_be_outdated = true;
+        self.derive().merge(self.record_host_ages())
+    }
+
+    /// Records the hosts that namespaces now name at gateways, so that they precede all later claims.
+    pub fn record_host_ages(&mut self) -> Changes {
+        if !std::mem::take(&mut self.state.ingress.host_ages.may_be_outdated) {
+            return Changes::default();
+        }
+        let ages = ingress::host_ages::current(&self.state);
+        self.state.ingress.host_ages.replace(ages, &mut self.work);
         self.derive()
+    }
+
+    pub fn host_ages(&self) -> impl Iterator<Item = HostAge> {
+        self.state.ingress.host_ages.all()
+    }
+
+    /// Takes the record of an earlier process, before the first objects.
+    pub fn restore_host_ages(&mut self, ages: Vec<HostAge>) {
+        self.state.ingress.host_ages.replace(ages, &mut self.work);
     }
 
     /// Applies a batch of events and returns the resulting changes.
@@ -306,6 +327,15 @@ impl Index {
             unread.set(&name, reason, &mut self.work);
         }
         self.derive()
+    }
+
+    /// Charges the total budget with what is held outside the index. `None` if that changes nothing.
+    pub fn set_held_bytes(&mut self, bytes: usize) -> Option<Changes> {
+        let State {
+            budgets, settings, ..
+        } = &mut *self.state;
+        let has_changed = budgets.set_held(bytes, settings.consent(), &mut self.work);
+        has_changed.then(|| self.derive())
     }
 
     /// Replaces what the proxies of all replicas report about their plugins.

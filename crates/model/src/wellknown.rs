@@ -10,12 +10,15 @@ pub(crate) use kinds::restriction::{
 pub const FIELD_MANAGER: &str = "istiod-lite";
 
 /// The Secrets with the keys of the mesh's CA, and with those of the control plane under an external signer. No proxy may have them.
-pub const CA_SECRETS: [&str; 4] = [
+pub const CA_SECRETS: [&str; 5] = [
     "cacerts",
+    DELAYED_CA_SECRET,
     "istio-ca-secret",
     "istiod-tls",
     SEALING_KEY_SECRET,
 ];
+/// The Secret with the active CA, while a step of a root rotation is delayed.
+pub const DELAYED_CA_SECRET: &str = "istiod-lite-delayed-ca";
 /// The Secret from which replicas without a CA derive their common keys.
 pub const SEALING_KEY_SECRET: &str = "istiod-lite-sealing-key";
 

@@ -14,6 +14,7 @@ use tokio::sync::watch;
 
 use crate::config::CertificateConfig;
 use crate::crl::CrlWatcher;
+pub use crate::crl::PushedLists;
 use crate::{certificate_metrics, roots};
 
 /// Installs the process-wide metrics recorder and reports the build.
@@ -29,15 +30,16 @@ pub fn install_metrics(component: &str, version: &str) -> anyhow::Result<Metrics
 }
 
 /// Starts the certificate manager, and the watchers of the CRL and root certificate files. `signer` gets the configured CA,
-/// and decides whose certificates the proxy requests, and where.
+/// and decides whose certificates the proxy requests, and where. `pushed` is set for a machine.
 pub fn start_certificates(
     config: &CertificateConfig,
     signer: impl FnOnce(ControlPlane) -> Signer,
+    pushed: Option<&PushedLists>,
     metrics: &Metrics,
     readiness: &Readiness,
 ) -> anyhow::Result<Certificates> {
-    let crl = config.crl.clone();
-    let crl = crl.map(|path| CrlWatcher::open(path, metrics, readiness));
+    let has_lists = config.crl.is_some() || pushed.is_some();
+    let crl = has_lists.then(|| CrlWatcher::open(config.crl.clone(), pushed, metrics, readiness));
     let ca = ControlPlane::new(config.ca.clone()).context("CA_ADDRESS")?;
     let settings = identity::Config {
         ttl: config.ttl,

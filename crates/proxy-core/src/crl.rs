@@ -1,12 +1,13 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Watches the `CRL_PATH` file, reloads it on change, and checks whether this proxy's own certificates are revoked.
+//! Follows the revocation lists in the `CRL_PATH` file and those that a machine gets by xDS, and checks whether this proxy's own
+//! certificates are revoked.
 //!
 //! Supplies the CRLs that the `identity` crate enforces, and updates metrics and readiness. If the file cannot be read,
 //! the previous CRLs stay active. A file that does not exist yet revokes nothing.
 
 use std::collections::HashMap;
 use std::io;
-use std::path::PathBuf;
+use std::path::{Path, PathBuf};
 use std::sync::{Arc, Weak};
 
 use identity::{
@@ -17,8 +18,14 @@ use metrics::{Counter, Gauge};
 use ops::file_watcher::FileWatcher;
 use ops::health::{Readiness, ReadyHandle};
 use ops::metrics::Metrics;
+use prost::Message as _;
+use proto::machine::RevocationLists;
 use spiffe::SpiffeId;
+use tokio::sync::watch;
 use tracing::{error, info, warn};
+use xds::{Handler, Rejection, Resource};
+
+use crate::xds_handlers::log_rejections;
 
 const METRIC_HELP: &[(&str, &str)] = &[
     (
@@ -35,18 +42,57 @@ const METRIC_HELP: &[(&str, &str)] = &[
     ),
     (
         "culvert_crl_certificates",
-        "The number of certificates that CRL_PATH revokes (unstable)",
+        "The number of certificates that the revocation lists name (unstable)",
     ),
     (
         "culvert_own_certificates_revoked",
-        "The number of this proxy's own certificates that CRL_PATH revokes (unstable)",
+        "The number of this proxy's own certificates that are revoked (unstable)",
     ),
 ];
 
-/// The CRL file watcher, with its metrics and readiness handles.
+/// Receives the control plane's lists, in PEM. A machine mounts no ConfigMap with them.
+#[derive(Default)]
+pub struct PushedLists(watch::Sender<String>);
+
+impl Handler for PushedLists {
+    fn type_url(&self) -> &'static str {
+        proto::REVOCATION_LISTS_TYPE_URL
+    }
+
+    fn is_required(&self) -> bool {
+        false
+    }
+
+    fn apply(&mut self, resources: Vec<Resource>, removed: Vec<String>) -> Vec<Rejection> {
+        if !removed.is_empty() {
+            self.0.send_replace(String::new());
+        }
+        let mut rejections = Vec::new();
+        for resource in resources {
+            match decode(&resource.body) {
+                Ok(pem) => _ = self.0.send_replace(pem),
+                Err(error) => rejections.push(Rejection {
+                    name: resource.name.to_string(),
+                    reason: error.to_string(),
+                }),
+            }
+        }
+        log_rejections(rejections)
+    }
+}
+
+fn decode(body: &[u8]) -> Result<String, LoadError> {
+    let RevocationLists { pem } = RevocationLists::decode(body)?;
+    Ok(RevocationList::parse(pem.as_bytes())?.to_pem())
+}
+
+/// The CRL watcher, with its metrics and readiness handles.
 pub(crate) struct CrlWatcher {
-    path: PathBuf,
+    path: Option<PathBuf>,
     file: FileWatcher,
+    /// The file's last valid lists, in PEM.
+    from_file: String,
+    pushed: watch::Receiver<String>,
     revocation: RevocationChecker,
     loaded_ready: ReadyHandle,
     own_ready: ReadyHandle,
@@ -57,25 +103,34 @@ pub(crate) struct CrlWatcher {
     logged: HashMap<SpiffeId, Weak<WorkloadCertificate>>,
 }
 
-/// Why the file could not be loaded.
+/// Why lists could not be loaded.
 #[derive(Debug, thiserror::Error)]
 enum LoadError {
     #[error("{0}")]
     Io(#[from] io::Error),
     #[error("{0}")]
     List(#[from] identity::RevocationListError),
+    #[error("{0}")]
+    Message(#[from] prost::DecodeError),
 }
 
 impl CrlWatcher {
     /// Loads the file for the first time. If it exists but is invalid, the proxy is not ready until it is fixed, since
     /// it would otherwise accept revoked peers.
-    pub(crate) fn open(path: PathBuf, metrics: &Metrics, readiness: &Readiness) -> Self {
+    pub(crate) fn open(
+        path: Option<PathBuf>,
+        pushed: Option<&PushedLists>,
+        metrics: &Metrics,
+        readiness: &Readiness,
+    ) -> Self {
         for (name, help) in METRIC_HELP {
             metrics.describe(name, help);
         }
         let mut crl = Self {
-            file: FileWatcher::new([path.clone()]),
+            file: FileWatcher::new(path.clone()),
             path,
+            from_file: String::new(),
+            pushed: pushed.unwrap_or(&PushedLists::default()).0.subscribe(),
             revocation: RevocationChecker::new(CrlMetrics::new(metrics)),
             loaded_ready: readiness.register("revocation list"),
             own_ready: readiness.register("own certificates, one of which is revoked"),
@@ -97,27 +152,51 @@ impl CrlWatcher {
     /// Watches the file and the proxy's own certificates. Never returns.
     pub(crate) async fn run(mut self, certificates: Certificates) {
         loop {
-            if self.file.poll_once().await {
-                self.load();
+            tokio::select! {
+                has_changed = self.file.poll_once() => {
+                    if has_changed {
+                        self.load();
+                    }
+                }
+                Ok(()) = self.pushed.changed() => self.activate(),
             }
             self.check_own_certificates(&certificates);
         }
     }
 
-    fn load(&mut self) {
-        let path = self.path.display();
-        match self.read() {
+    /// Enforces the lists of both sources.
+    fn activate(&mut self) {
+        let pem = format!("{}{}", self.from_file, *self.pushed.borrow_and_update());
+        match RevocationList::parse(pem.as_bytes()) {
             Ok(list) => {
                 let issuers = list.issuers().collect::<Vec<_>>().join("; ");
                 let certificates = list.certificates();
                 let ended = self.revocation.replace(list);
                 self.certificates.set(certificates as f64);
+                info!(issuers, certificates, ended, "revocation lists loaded");
+            }
+            Err(error) => {
+                self.failures.increment(1);
+                error!(%error, "the revocation lists cannot be used; keeping the previous ones");
+            }
+        }
+    }
+
+    fn load(&mut self) {
+        let Some(path) = &self.path else {
+            return self.loaded_ready.ready();
+        };
+        let result = read(path);
+        let path = path.display();
+        match result {
+            Ok(list) => {
+                self.from_file = list.to_pem();
+                self.activate();
                 self.loaded_ready.ready();
-                info!(%path, issuers, certificates, ended, "revocation lists loaded");
             }
             Err(LoadError::Io(error)) if error.kind() == io::ErrorKind::NotFound => {
                 // The default manifests name a file that exists only once the CA has a list.
-                if self.revocation.list().is_empty() {
+                if self.from_file.is_empty() {
                     info!(%path, "CRL_PATH: file not found; nothing is revoked");
                 } else {
                     warn!(%path, "CRL_PATH: file not found; keeping the previous CRLs");
@@ -129,14 +208,6 @@ impl CrlWatcher {
                 error!(%path, %error, "CRL_PATH: cannot be read; keeping the previous CRLs");
             }
         }
-    }
-
-    fn read(&self) -> Result<RevocationList, LoadError> {
-        let length = std::fs::metadata(&self.path)?.len();
-        if length > identity::MAX_LIST_BYTES as u64 {
-            return Err(io::Error::from(io::ErrorKind::FileTooLarge).into());
-        }
-        Ok(RevocationList::parse(&std::fs::read(&self.path)?)?)
     }
 
     /// Peers reject a revoked certificate of ours, so renew it. Until that helps, log an error and report not ready.
@@ -165,6 +236,13 @@ impl CrlWatcher {
         }
         self.logged = revoked;
     }
+}
+
+fn read(path: &Path) -> Result<RevocationList, LoadError> {
+    if std::fs::metadata(path)?.len() > identity::MAX_LIST_BYTES as u64 {
+        return Err(io::Error::from(io::ErrorKind::FileTooLarge).into());
+    }
+    Ok(RevocationList::parse(&std::fs::read(path)?)?)
 }
 
 /// The `istio_crl_*` counters, indexed by reporter (source or destination).

@@ -47,7 +47,7 @@ whose entries replace those of the same name. They come last, so that they can r
 {{- with .settings.network }}
 - {name: NETWORK, value: {{ quote . }}}
 {{- end }}
-{{- if (.Values.networkPolicy).enforce }}
+{{- if .settings.enforcesNetworkPolicy }}
 - {name: ENFORCE_NETWORK_POLICY, value: "true"}
 {{- if .settings.ipam.ciliumPolicies }}
 - {name: ENFORCE_CILIUM_NETWORK_POLICY, value: "true"}
@@ -102,9 +102,6 @@ whose entries replace those of the same name. They come last, so that they can r
 {{- end }}
 {{- if ne ((.Values.egress).mode | default "allow") "allow" }}
 - {name: EGRESS_MODE, value: {{ quote .Values.egress.mode }}}
-{{- end }}
-{{- if (.Values.capture).holdSyn }}
-- {name: HOLD_SYN, value: "true"}
 {{- end }}
 {{- if (.Values.udp).enabled }}
 # For the preflight.

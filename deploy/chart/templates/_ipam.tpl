@@ -1,7 +1,10 @@
 {{- /* SPDX-License-Identifier: Apache-2.0 */ -}}
 
-{{- /* The enabled parts of address management, and the settings of each workload, as JSON. Any value may be missing. */ -}}
+{{- /* The enabled parts of address management, and the settings of each workload, as JSON. Any value may be missing. The arguments are
+the context, and whether the install is beside Istio. */ -}}
 {{- define "culvert.ipam" -}}
+{{- $besideIstio := last . }}
+{{- with first . }}
 {{- $values := include "culvert.ipam.values" . | fromJson }}
 {{- $mode := $values.mode | default "cluster-pool" }}
 {{- $cloud := get (dict "eni" "aws" "azure" "azure" "alibabacloud" "alibabacloud") $mode }}
@@ -121,14 +124,11 @@
 {{- $operator := $values.operator | default dict }}
 {{- $operatorEnv := dict "CILIUM_IPAM" $mode }}
 {{- $agentEnv := dict "CILIUM_IPAM" $mode }}
-{{- if (.Values.networkPolicy).passTunnels }}
-{{- if not .Values.networkPolicy.enforce }}{{ fail "networkPolicy.passTunnels needs networkPolicy.enforce=true: otherwise the tunnels would open every port of mesh pods" }}{{ end }}
+{{- /* Where the agent enforces policies, the mesh does too, unless some ztunnels may be Istio's. The agent then passes its tunnels. */}}
+{{- $policies := and $pods (ne $mode "delegated-plugin") (ne (dig "k8sNetworkPolicy" "enabled" true $values | toString) "false") }}
+{{- $meshEnforces := or (and .Values.networkPolicy .Values.networkPolicy.enforce) (and $policies (not $besideIstio)) }}
+{{- if and $policies $meshEnforces }}
 {{- $agentEnv = set $agentEnv "CILIUM_MESH_ENFORCES_NETWORK_POLICY" "true" }}
-{{- end }}
-{{- $ciliumPolicies := (.Values.networkPolicy).cilium | default false }}
-{{- if $ciliumPolicies }}
-{{- if not $pods }}{{ fail "networkPolicy.cilium needs Culvert's pod network, whose agent knows the nodes' addresses: set ipam.enabled=true" }}{{ end }}
-{{- $agentEnv = set $agentEnv "CILIUM_ENFORCE_CILIUM_NETWORK_POLICY" "true" }}
 {{- end }}
 {{- range $value, $name := dict "subscriptionID" "SUBSCRIPTION_ID" "resourceGroup" "RESOURCE_GROUP" "tenantID" "TENANT_ID" "clientID" "CLIENT_ID" }}
 {{- with dig "azure" $value "" $values }}{{ $operatorEnv = set $operatorEnv (print "AZURE_" $name) . }}{{ end }}
@@ -191,12 +191,14 @@
   "loadBalancer" (and $enabled $loadBalancer)
   "nodeIpam" $nodeIpam
   "cidrGroups" (dig "cidrGroups" "enabled" false $values)
-  "ciliumPolicies" $ciliumPolicies
+  "ciliumPolicies" $policies
+  "meshEnforces" $meshEnforces
   "operator" (and $enabled $hasOperator | ternary (include "culvert.ipam.workload" (list $values $operator $operatorRows $operatorEnv $operator.extraArgs list) | fromJson) dict)
   "agent" ($pods | ternary (include "culvert.ipam.workload" (list $values $values.agent $agentRows $agentEnv $values.extraArgs (list $l2Key $bgpKey)) | fromJson) dict)
   "l2" ($l2 | ternary (include "culvert.ipam.workload" (list $values $values.l2announcements $l2Rows $noPods $values.extraArgs (list $bgpKey $metricsKey)) | fromJson) dict)
   "bgp" ($bgp | ternary (include "culvert.ipam.workload" (list $values $values.bgpControlPlane $bgpRows $noPods $values.extraArgs (list $l2Key $metricsKey)) | fromJson) dict)
   | toJson }}
+{{- end }}
 {{- end }}
 
 {{- /* Fails unless each CIDR can be divided into blocks. The arguments are the mask size's name, the CIDRs and the mask size. */ -}}

@@ -80,6 +80,8 @@ release replaces with its own. */ -}}
   "socketName" (((.Values.signer).spire).socketName | default "spire-agent.sock") }}
 {{- $istioCsr := ((.Values.signer).istioCsr).address | default "cert-manager-istio-csr.cert-manager.svc:443" }}
 
+{{- $ipam := include "culvert.ipam" (list . $sideBySide) | fromJson }}
+
 {{- dict
   "externalCa" (eq $signer "istio-csr" | ternary $istioCsr "")
   "spire" (eq $signer "spire" | ternary $spire dict)
@@ -102,7 +104,8 @@ release replaces with its own. */ -}}
   "multiCluster" $multiCluster
   "remoteTrustDomains" (join "," $trustDomains)
   "linkerd" ((.Values.linkerd).enabled | default false | ternary .Values.linkerd dict)
-  "ipam" (include "culvert.ipam" . | fromJson)
+  "ipam" $ipam
+  "enforcesNetworkPolicy" $ipam.meshEnforces
   "network" (.Values.network | default (ternary $global.network "" $multiCluster))
   "istiodNodeSelector" (.Values.istiod.nodeSelector | default $global.defaultNodeSelector)
   "istiodTolerations" (.Values.istiod.tolerations | default $global.defaultTolerations)
@@ -114,11 +117,17 @@ release replaces with its own. */ -}}
 {{- if eq (toString .Values.kubeProxyReplacement) "true" }}
 WARNING: kubeProxyReplacement is not supported: kube-proxy must run on every node
 {{- end }}
-{{- if and .Values.devices (not (include "culvert.ipam" . | fromJson).l2) }}
+{{- if and .Values.devices (not (include "culvert.settings" . | fromJson).ipam.l2) }}
 WARNING: devices has no effect without l2announcements.enabled
 {{- end }}
 {{- if eq (toString .Values.rollOutCiliumPods) "false" }}
 WARNING: despite rollOutCiliumPods=false, the IPAM agents restart when their settings change. In a migration, each waits for the operator
+{{- end }}
+{{- if hasKey (.Values.capture | default dict) "holdSyn" }}
+WARNING: capture.holdSyn has no effect: SYNs are held, unless a namespace or a pod has the label culvert.io/hold-syn=disabled
+{{- end }}
+{{- range $key, $value := omit (.Values.networkPolicy | default dict) "enforce" }}
+WARNING: networkPolicy.{{ $key }} has no effect: it follows from ipam.enabled and ipam.k8sNetworkPolicy.enabled
 {{- end }}
 {{- if .Values.k8sClientRateLimit }}
 WARNING: k8sClientRateLimit has no effect: the agents do not limit their requests

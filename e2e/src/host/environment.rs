@@ -92,11 +92,6 @@ impl Environment {
         self.value("HBONE_ENGINE").unwrap_or("native")
     }
 
-    /// `HOLD_SYN`: the node agents' setting of that name.
-    pub fn hold_syn(&self) -> &str {
-        self.value("HOLD_SYN").unwrap_or("false")
-    }
-
     /// `KUBEBUILDER_ASSETS`: a directory with kube-apiserver and etcd to use instead of those from `scripts/tools`.
     pub(crate) fn kubernetes_assets(&self) -> Option<PathBuf> {
         self.value("KUBEBUILDER_ASSETS").map(PathBuf::from)

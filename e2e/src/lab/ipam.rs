@@ -45,8 +45,8 @@ const FILES: &[(&str, &str)] = embedded![
     "node-ipam/rbac.yaml",
     "eni/rbac.yaml",
     "cidr-groups/rbac.yaml",
-    "cilium-policies/crd.yaml",
-    "cilium-policies/rbac.yaml",
+    "crds/policies.yaml",
+    "policies-rbac.yaml",
 ];
 
 /// Whether and how a lab runs `ipam`.
@@ -166,10 +166,12 @@ pub(super) async fn deploy(
         return Ok(());
     };
     install_rights(admin).await?;
-    write_atomically(
-        &state.control_plane_environment(),
-        b"CIDR_GROUPS_ENABLED=true\n",
-    )?;
+    // As the chart sets them.
+    let variables: &[u8] = match mode {
+        IpamMode::None => b"CIDR_GROUPS_ENABLED=true\n",
+        _ => b"CIDR_GROUPS_ENABLED=true\nENFORCE_CILIUM_NETWORK_POLICY=true\n",
+    };
+    write_atomically(&state.control_plane_environment(), variables)?;
     let configure = |pod, settings: &[_], flags| configure(pod, family, settings, flags);
     let operator = pod(OPERATOR, OPERATOR, Node::A.name())?;
     let mut pods = vec![configure(

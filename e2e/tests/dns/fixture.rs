@@ -118,6 +118,8 @@ pub(crate) fn set_resolv_conf(lab: &Lab, before: &str, after: &str) {
 fn populated_lab() -> &'static Lab {
     let lab = SHARED.lab();
     POPULATED.call_once(|| {
+        lab.restart_control_plane_with("EGRESS_SERVICE_ENTRY_NAMESPACES=names")
+            .unwrap();
         let pods = [
             pod("asker", "asker", "node-a", "{}"),
             pod("plain", "plain", "node-a", UNCAPTURED),

@@ -310,8 +310,10 @@ fn a_machine_joins_the_mesh_and_leaves_it() -> Result<()> {
     })?;
     uses_mutual_tls_in_both_directions()?;
     enforces_policies_in_both_directions()?;
+    gets_the_revocation_lists()?;
     renews_and_restarts_with_an_expired_token(&mut machine)?;
     serves_with_its_stored_configuration(&mut machine)?;
+    wait_for_revocation_list()?;
     refuses_an_unusable_stored_configuration(&mut machine)?;
     catches_up_with_the_control_plane(&mut machine)?;
     gets_no_other_identity(&mut machine)?;
@@ -337,6 +339,26 @@ fn uses_mutual_tls_in_both_directions() -> Result<()> {
         ("dst.service", "store.example"),
         ("dst.identity", "/sa/web"),
     ])
+}
+
+/// The list names a certificate that no test uses.
+fn gets_the_revocation_lists() -> Result<()> {
+    let list = ::identity::testing::TestCa::new("other").crl(&[vec![7]]);
+    fs::write(lab().state().ca().join("ca-crl.pem"), list)?;
+    wait_for_revocation_list()
+}
+
+fn wait_for_revocation_list() -> Result<()> {
+    eventually("the machine enforces the list", HANG_TIMEOUT, || {
+        let report = lab().traffic(HOST, &["get", "127.0.0.1:15020", "/metrics"])?;
+        ensure!(
+            report
+                .response
+                .unwrap_or_default()
+                .contains("\nculvert_crl_certificates 1")
+        );
+        Ok(())
+    })
 }
 
 fn enforces_policies_in_both_directions() -> Result<()> {

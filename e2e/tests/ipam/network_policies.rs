@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! The agent enforces NetworkPolicy. Unless it is set to let tunnels pass, it stands for another project's CNI here.
+//! The agent enforces NetworkPolicy. Where it is set to block tunnels, it stands for another project's CNI.
 
 use std::net::{SocketAddr, TcpStream};
 use std::time::Duration;
@@ -53,7 +53,15 @@ fn a_new_pod_is_never_open_and_its_denials_name_the_policy() -> Result<()> {
 #[test]
 fn generated_policies_open_the_tunnel_and_no_other_port() -> Result<()> {
     let rules = "{podSelector: {matchLabels: {app: web}}, ingress: [{from: [{podSelector: {matchLabels: {app: client}}}], ports: [{port: 9000}]}]}";
-    let lab = MeshLab::start("cluster-pool", &[], &[], &policy("shop", "web", rules))?;
+    let agent = ["--mesh-enforces-network-policy=false"];
+    let lab = MeshLab::start("cluster-pool", &agent, &[], &policy("shop", "web", rules))?;
+    lab.restart_control_plane_with("ENFORCE_CILIUM_NETWORK_POLICY=false")?;
+    for node in Node::ALL {
+        lab.wait_for_config(node, "NetworkPolicy is not enforced", |dump| {
+            ensure!(dump["enforcesNetworkPolicy"] != true, "it is");
+            Ok(())
+        })?;
+    }
     let [echo, http] = [9000, 8080].map(|port| lab.v4("shop/web-b", port).unwrap().to_string());
     assert!(!connects(
         &lab,
@@ -82,12 +90,7 @@ fn generated_policies_open_the_tunnel_and_no_other_port() -> Result<()> {
 
 #[test]
 fn a_cilium_policy_holds_in_the_agent_and_in_the_mesh() -> Result<()> {
-    let agent = [
-        "--enforce-cilium-network-policy=true",
-        "--mesh-enforces-network-policy=true",
-    ];
-    let lab = MeshLab::start("cluster-pool", &agent, &[], "")?;
-    lab.restart_control_plane_with("ENFORCE_CILIUM_NETWORK_POLICY=true")?;
+    let lab = MeshLab::start("cluster-pool", &[], &[], "")?;
     let plain = lab.run_pod("outside/plain", Node::B, &json!({"labels": {"app": "web"}}))?;
 
     let rules = "{endpointSelector: {matchLabels: {app: web}}, ingress: [

@@ -35,10 +35,6 @@ findings:
     - "ingress-sidecar-tls-termination: NoEffect Sidecar ingress-sidecar kind"
     - "ingress-sidecar-tls-termination: UnknownPort Service httpbin spec.ports"
 
-  REGISTRY_ONLY has no effect in Istio's ambient mode, and only audits here:
-    - "egress-control: NoEffect ConfigMap istio data.mesh.outboundTrafficPolicy"
-    - "wildcard-egress-hosts: NoEffect ConfigMap istio data.mesh.outboundTrafficPolicy"
-
   The page shows a part of the object, or fills in a part from a file:
     - "authz-ingress: NotAccepted Gateway httpbin-gateway spec"
     - "custom-ca-k8s: unreadable snip_deploy_istio_with_default_certsigner_info_1"

@@ -81,8 +81,8 @@ fn a_key_reaches_only_the_gateway_that_references_it() -> Result<()> {
     })?;
     let is_ca = |request: &&str| {
         matches!(
-            request.split_once(' '),
-            Some((_, "istio-system/cacerts" | "istio-system/istio-ca-secret"))
+            request.split_once(" istio-system/"),
+            Some((_, "cacerts" | "istio-ca-secret" | "istiod-lite-delayed-ca"))
         )
     };
     let others: Vec<_> = read

@@ -211,6 +211,47 @@ async fn root_rotation_waits_for_clients_of_other_replicas() -> Result<()> {
     wait_for_page(&second, "/debug/ca", |page| roots(page) == 1).await
 }
 
+#[tokio::test]
+async fn a_delayed_step_of_a_root_rotation_waits_across_a_restart() -> Result<()> {
+    let (old, new) = (Ca::new("old")?, Ca::new("new")?);
+    let cluster = cluster_with(&[pod("web", "10.1.0.1")]).await?;
+    cluster.put(&cacerts(&old, &[&old.root], &[])).await?;
+    let first = replica(&cluster, Replica::A, "a").await?;
+    let clients = ClientFactory::new(&first)?;
+    clients.request_certificate(&identity("default")).await?;
+
+    // The client does not have the new root yet.
+    cluster
+        .put(&cacerts(&new, &[&old.root, &new.root], &[]))
+        .await?;
+    let delayed = secret("istiod-lite-delayed-ca");
+    wait_for(&cluster, &delayed, |stored| stored["data"].is_object()).await?;
+    first.stop().await?;
+
+    let second = replica(&cluster, Replica::A, "b").await?;
+    let signs_as = |page: &Value, name: &str| page["signer"]["subject"].to_string().contains(name);
+    wait_for_page(&second, "/debug/ca", |page| {
+        assert!(signs_as(page, "old"), "{page}");
+        page["waits"].to_string().contains("1 certified by replica")
+    })
+    .await?;
+
+    // An administrator declares the first replica's certificates unused.
+    let records = json!({
+        "apiVersion": "v1", "kind": "ConfigMap",
+        "metadata": {"namespace": "istio-system", "name": "istiod-lite-authority"},
+    });
+    cluster.delete(&records).await?;
+    wait_for_page(&second, "/debug/ca", |page| signs_as(page, "new")).await?;
+    let removed = async {
+        while cluster.get(&delayed).await.is_ok() {
+            tokio::time::sleep(Duration::from_millis(50)).await;
+        }
+    };
+    let removed = tokio::time::timeout(e2e::handle::HANG_TIMEOUT, removed).await;
+    removed.context("the earlier CA's key is still stored")
+}
+
 fn revocation_lists(namespace: &str) -> Value {
     json!({
         "apiVersion": "v1", "kind": "ConfigMap",

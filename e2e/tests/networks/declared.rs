@@ -2,6 +2,7 @@
 //! A remote network that is declared with a WorkloadEntry and a Gateway of class `istio-remote`.
 
 use e2e::topology::Cluster;
+use e2e::workloads::traffic::Outcome;
 
 use super::fixture::{
     OnDrop, VAULT, assert_vault_fails, echo, lab, link, lock_exclusive, socket_addr, unlink,
@@ -60,27 +61,37 @@ fn a_declared_workload_is_reached_only_with_the_declared_identities() {
 
     apply_entry("impostor");
     wait_for_mesh("the other account", |mesh| mesh.contains("impostor"));
-    assert_vault_fails(&[
-        "the destination is not one of",
-        "/sa/impostor",
-        "peer is spiffe://cluster.local/ns/shop/sa/vault",
-    ]);
+    assert_vault_fails(
+        &Outcome::Reset,
+        &[
+            "the destination is not one of",
+            "/sa/impostor",
+            "peer is spiffe://cluster.local/ns/shop/sa/vault",
+        ],
+    );
     // An endpoint without a service account cannot be verified, so no connection is attempted.
     apply_entry("\"\"");
     wait_for_mesh("no account", |mesh| !mesh.contains("impostor"));
-    assert_vault_fails(&["names no identity that its endpoints on network \"network-2\" may have"]);
+    assert_vault_fails(
+        &Outcome::Reset,
+        &["names no identity that its endpoints on network \"network-2\" may have"],
+    );
     apply_entry("vault");
     wait_for_vault();
 
     apply_gateway("somebody-else");
     wait_for_mesh("the other account", |mesh| mesh.contains("somebody-else"));
-    assert_vault_fails(&["peer 10.77.4.128:15008 is not one of", "/sa/somebody-else"]);
+    assert_vault_fails(
+        &Outcome::Reset,
+        &["peer 10.77.4.128:15008 is not one of", "/sa/somebody-else"],
+    );
 
     lab().delete("gateway", "istio-system/network-2").unwrap();
     wait_for_mesh("no gateway", |mesh| !mesh.contains("somebody-else"));
-    assert_vault_fails(&[
-        "none of its ready endpoints has an address or a gateway that leads to it",
-    ]);
+    assert_vault_fails(
+        &Outcome::Refused,
+        &["none of its ready endpoints has an address or a gateway that leads to it"],
+    );
 }
 
 #[test]

@@ -54,7 +54,7 @@ fn other_services_stay_local(lab: &Lab) {
     assert!(
         reports
             .iter()
-            .all(|report| report.outcome == Outcome::Reset),
+            .all(|report| report.outcome == Outcome::Refused),
         "{reports:?}"
     );
     lab.wait_for_log("ztunnel-a", &["10.96.0.30:80", "no workload backs it"])

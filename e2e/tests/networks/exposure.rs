@@ -5,6 +5,7 @@ use e2e::handle::every_attempt;
 use e2e::harness::ca::Ca;
 use e2e::topology::{Cluster, Node};
 use e2e::workloads::hostile::http2::ReceivedFrames;
+use e2e::workloads::traffic::Outcome;
 
 use super::fixture::{
     ANY, OnDrop, assert_vault_fails, east_west_pod, gateway, lab, lock_exclusive, lock_shared,
@@ -100,5 +101,5 @@ fn a_cluster_with_an_unrelated_root_is_refused_with_the_reason() {
     });
     unrelated.write_to(&dir, &[&unrelated.root]).unwrap();
     restart(&unrelated.root);
-    assert_vault_fails(&["10.77.4.128:15008", "untrusted root"]);
+    assert_vault_fails(&Outcome::Refused, &["10.77.4.128:15008", "untrusted root"]);
 }

@@ -266,15 +266,15 @@ pub(crate) fn wait_for_mesh(description: &str, predicate: impl Fn(&str) -> bool)
         .unwrap();
 }
 
-/// Asserts that every connection to the vault is reset, and that the client's ztunnel logs an error with all `reasons`.
-pub(crate) fn assert_vault_fails(reasons: &[&str]) {
+/// Asserts that every connection to the vault ends in `outcome`, and that the client's ztunnel logs an error with all `reasons`.
+pub(crate) fn assert_vault_fails(outcome: &Outcome, reasons: &[&str]) {
     let before = lab().access_log(Node::A).unwrap().len();
     let target = socket_addr(VAULT, 9000).to_string();
     for report in lab()
         .require_denied("shop/client", &["echo", &target])
         .unwrap()
     {
-        assert_eq!(report.outcome, Outcome::Reset, "{report:?}");
+        assert_eq!(&report.outcome, outcome, "{report:?}");
     }
     eventually(
         &format!("the log contains {reasons:?}"),
@@ -319,7 +319,10 @@ pub(crate) fn gateway_restart() -> Timings {
     );
     assert!(entry.is("dst.identity", VAULT_ID), "{entry}");
 
-    assert_vault_fails(&["connect to 10.77.4.128:15008", "refused"]);
+    assert_vault_fails(
+        &Outcome::Refused,
+        &["connect to 10.77.4.128:15008", "refused"],
+    );
     assert_only(lab(), WEB, "web-a");
 
     drop(restored);

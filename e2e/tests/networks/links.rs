@@ -9,6 +9,7 @@ use anyhow::{Context as _, ensure};
 use e2e::handle::{HANG_TIMEOUT, eventually};
 use e2e::lab::links::directory_secret;
 use e2e::topology::Cluster;
+use e2e::workloads::traffic::Outcome;
 use nix::sys::signal::Signal;
 use serde_json::Value;
 
@@ -105,7 +106,7 @@ fn assert_changes_arrive() {
     wait_for_mesh("the vault has no remote endpoint", |mesh| {
         !mesh.contains("15008/shop/vault.shop")
     });
-    assert_vault_fails(&["no workload backs it"]);
+    assert_vault_fails(&Outcome::Refused, &["no workload backs it"]);
 }
 
 /// Restarts the first control plane, and waits until ztunnel has its configuration.
@@ -141,7 +142,7 @@ fn a_link_is_removed_added_and_rotated() {
     {
         let _linked = OnDrop(link);
         unlink();
-        assert_vault_fails(&["no workload backs it"]);
+        assert_vault_fails(&Outcome::Refused, &["no workload backs it"]);
         assert_only(lab(), ANY, "web-a");
     }
     under_traffic(|| {

@@ -295,7 +295,7 @@ spec:
         .unwrap();
     assert!(ended.is("src.identity", CLIENT_ID), "{ended}");
     lab().wait_for_policy("shop/vault", "shop/closed").unwrap();
-    assert_vault_fails(&["status 401"]);
+    assert_vault_fails(&Outcome::Reset, &["status 401"]);
     drop(restored);
     wait_for_vault();
 }

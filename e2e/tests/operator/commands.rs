@@ -150,7 +150,7 @@ fn explain_names_the_probe_of_a_pod_that_is_not_ready() -> Result<()> {
 fn explain_has_no_verdict_on_a_name_that_ztunnel_looks_up() -> Result<()> {
     lab().apply(
         "---
-{apiVersion: networking.istio.io/v1, kind: ServiceEntry, metadata: {name: alias, namespace: shop},
+{apiVersion: networking.istio.io/v1, kind: ServiceEntry, metadata: {name: alias, namespace: istio-system},
  spec: {hosts: [alias.example], resolution: DNS, endpoints: [{address: vault.shop.svc.cluster.local}], ports: [{name: http, number: 80, protocol: HTTP}]}}",
     )?;
     expect(
@@ -162,6 +162,21 @@ fn explain_has_no_verdict_on_a_name_that_ztunnel_looks_up() -> Result<()> {
         "explain shop/stranger http://alias.example/",
         2,
         &["NOT CHECKED: the DNS lookup"],
+    )
+    .map(drop)
+}
+
+#[test]
+fn explain_says_why_another_namespace_does_not_get_an_entry() -> Result<()> {
+    lab().apply(
+        "---
+{apiVersion: networking.istio.io/v1, kind: ServiceEntry, metadata: {name: mock, namespace: strict},
+ spec: {hosts: [mock.example], resolution: STATIC, endpoints: [{address: 10.77.0.100}], ports: [{name: http, number: 80, protocol: HTTP}]}}",
+    )?;
+    expect(
+        "explain shop/client http://mock.example/",
+        2,
+        &["ServiceEntry strict/mock has the host, but not for this client"],
     )
     .map(drop)
 }

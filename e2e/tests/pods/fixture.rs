@@ -121,26 +121,24 @@ pub(crate) fn replaced_pod(lab: &Lab) -> Timings {
         "the node agent handed over pod shop/twin with UID {}, but the workload has pod UID {}",
         second.uid, first.uid
     );
-    let denied = |from: &str, to: SocketAddr| {
+    let denied = |from: &str, to: SocketAddr, outcome: Outcome| {
         let reports = lab
             .require_denied(from, &["echo", &to.to_string()])
             .unwrap();
         assert!(
-            reports
-                .iter()
-                .all(|report| report.outcome == Outcome::Reset),
+            reports.iter().all(|report| report.outcome == outcome),
             "{reports:?}"
         );
         reports
     };
-    let refused = denied("shop/twin", other).remove(0);
+    let refused = denied("shop/twin", other, Outcome::Reset).remove(0);
     timings.record("rejection", Duration::from_millis(refused.milliseconds));
     let entries = eventually("the access log", HANG_TIMEOUT, || {
         outbound_entries(lab, Node::B, &[&refused])
     });
     let entry = entries.unwrap().remove(0);
     assert_eq!(entry.error().as_deref(), Some(&*expected_error), "{entry}");
-    denied("shop/client", own);
+    denied("shop/client", own, Outcome::Refused);
     eventually("the inbound side logs the same error", HANG_TIMEOUT, || {
         let log = lab.access_log(Node::B)?;
         let is_match = |entry: &Entry| {

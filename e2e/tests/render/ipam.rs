@@ -56,16 +56,17 @@ fn each_part_adds_the_same_objects_with_helm_and_kustomize_and_nothing_when_off(
             "ipam.cidrGroups.enabled=true,ipam.crds=false",
             with(&["cidr-groups"])?,
         ),
-        (
-            "ipam.enabled=true,networkPolicy.enforce=true,networkPolicy.cilium=true",
-            with(&["crds", "", "cilium-policies"])?,
-        ),
+        ("ipam.enabled=true", with(&["crds", ""])?),
         (
             "ipam.enabled=true,ipam.mode=none,ipam.nodeIPAM.enabled=true,ipam.l2announcements.enabled=true,ipam.cidrGroups.enabled=true",
             with(&["crds", "services", "node-ipam", "l2", "cidr-groups"])?,
         ),
     ] {
         overlay.retain(|name, object| base.get(name) != Some(object));
+        if values.contains("mode=none") {
+            // The component has all CRDs, and the chart only those that it serves.
+            overlay.retain(|name, _| !name.contains("/ciliumnetworkpolicies."));
+        }
         assert_eq!(
             changes(&overlay, &added_by_helm(&off, values)?),
             BTreeMap::new(),
@@ -96,6 +97,10 @@ fn a_part_that_is_off_has_no_rights_and_no_pods() -> Result<()> {
         ),
         (
             "ipam.enabled=true,ipam.crds=false,ipam.enableLBIPAM=false".to_owned(),
+            "ipam-agent ipam-agent-api-servers ipam-agent-cilium-policies ipam-agent-own-node ipam-operator ipam-operator-nodes ipam-pod-addresses istiod istiod-cilium-policies",
+        ),
+        (
+            "ipam.enabled=true,ipam.crds=false,ipam.enableLBIPAM=false,ipam.k8sNetworkPolicy.enabled=false".to_owned(),
             "ipam-agent ipam-agent-own-node ipam-operator ipam-operator-nodes ipam-pod-addresses",
         ),
     ] {

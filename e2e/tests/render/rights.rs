@@ -39,11 +39,11 @@ fn each_kind_has_its_rights_only_while_its_feature_is_on() -> Result<()> {
             &[Feature::CidrGroups],
         ),
         (
-            "ingress=false,ipam.enabled=true,networkPolicy.cilium=true",
+            "ingress=false,ipam.enabled=true,ipam.k8sNetworkPolicy.enabled=false",
             &[],
         ),
         (
-            "ingress=false,ipam.enabled=true,networkPolicy.cilium=true,networkPolicy.enforce=true",
+            "ingress=false,ipam.enabled=true",
             &[Feature::CidrGroups, Feature::CiliumPolicies],
         ),
     ] {

@@ -67,11 +67,11 @@ impl Mode {
     fn manifest(self) -> String {
         let (labels, waypoint) = match self {
             Self::Plain => ("", ""),
-            Self::Meshed => ("istio.io/dataplane-mode: ambient", USE_WAYPOINT),
-            Self::Held => (
-                "istio.io/dataplane-mode: ambient, culvert.io/hold-syn: enabled",
+            Self::Meshed => (
+                "istio.io/dataplane-mode: ambient, culvert.io/hold-syn: disabled",
                 USE_WAYPOINT,
             ),
+            Self::Held => ("istio.io/dataplane-mode: ambient", USE_WAYPOINT),
         };
         let mut text = namespace(self.namespace(), labels);
         for (name, node) in [("client", Node::A), ("near", Node::A), ("far", Node::B)] {

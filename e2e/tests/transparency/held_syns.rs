@@ -16,7 +16,7 @@ use super::fixture::{
     wait_for_service, wait_for_waypoint, wait_until_known,
 };
 
-const HOLDING: &str = "istio.io/dataplane-mode: ambient, culvert.io/hold-syn: enabled";
+const HOLDING: &str = "istio.io/dataplane-mode: ambient";
 
 /// Makes a socket ignore all packets, like a host that is switched off.
 fn deafen(socket: &Socket) {

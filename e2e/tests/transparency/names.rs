@@ -48,12 +48,12 @@ fn apply_entries() {
         "{{apiVersion: networking.istio.io/v1, kind: ServiceEntry, metadata: {{name: entry, namespace: shop}},
           spec: {{hosts: [{ENTRY_HOST}], resolution: DNS, ports: [{{name: tcp, number: 7200, protocol: TCP}}]}}}}
 ---
-{{apiVersion: networking.istio.io/v1, kind: ServiceEntry, metadata: {{name: static, namespace: shop}},
+{{apiVersion: networking.istio.io/v1, kind: ServiceEntry, metadata: {{name: static, namespace: meshed}},
           spec: {{hosts: [{STATIC_HOST}], resolution: STATIC, endpoints: [{{address: 192.0.2.7}}], ports: [{{name: tcp, number: 7200, protocol: TCP}}]}}}}"
     );
     static APPLIED: std::sync::Once = std::sync::Once::new();
     APPLIED.call_once(|| drop(lab().apply(&entry).unwrap()));
-    for name in ["shop/entry", "shop/static"] {
+    for name in ["shop/entry", "meshed/static"] {
         wait_for_service(lab(), name, |found| {
             found["vips"]
                 .as_array()

@@ -47,10 +47,9 @@ pub(super) struct Settings {
     pub(super) update_rate: Duration,
     pub(super) expiration: Duration,
     pub(super) datapath: datapath::Options,
-    /// `None` for the default of the installation.
+    /// `None` if it is not set.
     network_policy: Option<bool>,
     pub(super) mesh_enforces_network_policy: bool,
-    pub(super) enforces_cilium_policy: bool,
     /// `None` in other modes.
     pub(super) cloud: Option<NodeFlags>,
 }
@@ -86,12 +85,10 @@ pub(super) fn variables() -> Vec<Variable> {
         variable("CILIUM_IPAM_CILIUM_NODE_UPDATE_RATE", "15s",
             "Minimum interval between the CiliumNode updates that release blocks or report used addresses")
             .flag("ipam-cilium-node-update-rate"),
-        variable(NETWORK_POLICY, "", "Enforce Kubernetes NetworkPolicies; if unset, on in a new installation, except in the mode delegated-plugin")
+        variable(NETWORK_POLICY, "", "Enforce NetworkPolicies and CiliumNetworkPolicies; if unset, on except in the mode delegated-plugin")
             .flag("enable-k8s-networkpolicy").syntax(Syntax::BOOLEAN),
-        variable("CILIUM_MESH_ENFORCES_NETWORK_POLICY", "false", "Let the mesh's tunnels pass NetworkPolicies; set it only with the control plane's ENFORCE_NETWORK_POLICY")
+        variable("CILIUM_MESH_ENFORCES_NETWORK_POLICY", "false", "Let the mesh's tunnels pass NetworkPolicies; set it only with the control plane's ENFORCE_CILIUM_NETWORK_POLICY")
             .flag("mesh-enforces-network-policy").syntax(Syntax::BOOLEAN),
-        variable("CILIUM_ENFORCE_CILIUM_NETWORK_POLICY", "false", "Enforce CiliumNetworkPolicies too, as far as they translate to NetworkPolicies")
-            .flag("enforce-cilium-network-policy").syntax(Syntax::BOOLEAN),
         variable("CILIUM_IPAM_EXPIRATION", "10m",
             "How long an address stays allocated if its ADD does not finish").flag("ipam-expiration"),
     ]
@@ -131,7 +128,6 @@ impl Settings {
             datapath: datapath::Options::read(reader, common),
             network_policy: reader.optional_bool(NETWORK_POLICY),
             mesh_enforces_network_policy: reader.parse("CILIUM_MESH_ENFORCES_NETWORK_POLICY"),
-            enforces_cilium_policy: reader.parse("CILIUM_ENFORCE_CILIUM_NETWORK_POLICY"),
             cloud: NodeFlags::read(reader, common),
         };
         if settings.expiration.is_zero() {
@@ -187,8 +183,7 @@ impl Settings {
     }
 
     pub(super) fn enforces_network_policy(&self) -> bool {
-        let is_default = self.datapath.defaults == datapath::Defaults::V2;
-        self.enforces_cilium_policy || self.network_policy.unwrap_or(is_default)
+        self.network_policy.unwrap_or(true)
     }
 
     /// Whether the node has one pod CIDR per family.

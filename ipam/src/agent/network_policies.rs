@@ -28,7 +28,6 @@ use ops::metrics::Metrics;
 use tokio::sync::watch;
 use tokio::time::{Instant, sleep, timeout};
 
-use self::cilium::CiliumView;
 use self::plan::Plan;
 use self::view::ClusterView;
 use super::state::State;
@@ -126,10 +125,8 @@ pub(super) async fn start(
     report.set_failure("rules that log denied packets", missing);
 
     let node = &state.settings.node_name;
-    let has_cilium = state.settings.enforces_cilium_policy;
-    let cilium = has_cilium.then(|| CiliumView::watch(api, node));
     let enforcer = Enforcer {
-        view: ClusterView::watch(api, node, cilium),
+        view: ClusterView::watch(api, node),
         options: plan::Options {
             families: state.settings.families,
             log_group: has_log.then_some(denials::LOG_GROUP),

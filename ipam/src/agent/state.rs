@@ -253,7 +253,7 @@ impl State {
                 .settings
                 .enforces_network_policy()
                 .then(|| NetworkPolicyStatus {
-                    enforces_cilium_policy: self.settings.enforces_cilium_policy,
+                    enforces_cilium_policy: true,
                     ..self.policy_status.lock().clone()
                 }),
             ..self.problems.health()

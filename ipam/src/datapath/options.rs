@@ -17,10 +17,10 @@ const ROUTING_MODE: &str = "CILIUM_ROUTING_MODE";
 #[derive(Debug, Clone, Copy, Default, PartialEq, Eq, PartialOrd, Ord, Serialize, Deserialize)]
 #[serde(rename_all = "lowercase")]
 pub(crate) enum Defaults {
-    /// Direct routes and nothing else. State that names no defaults was written with these.
+    /// Only direct routes. State that names no defaults was written with these.
     #[default]
     V1,
-    /// Also the tunnel, masquerading, the source check, NetworkPolicy, and exceptions in the node's firewall.
+    /// Also the tunnel, masquerading, and exceptions in the node's firewall.
     V2,
 }
 
@@ -110,7 +110,7 @@ pub(crate) fn variables() -> Vec<Variable> {
         variable("CILIUM_ONLY_MASQUERADE_DEFAULT_POOL", "false", "Masquerade only pods of the node's default pool")
             .flag("only-masquerade-default-pool").syntax(Syntax::BOOLEAN),
         variable("CILIUM_ENABLE_SOURCE_IP_VERIFICATION", "",
-            "Drop packets that a pod sends from another address than its own; if unset, on in a new installation")
+            "Drop packets that a pod sends from another address than its own; if unset, on")
             .flag("enable-source-ip-verification").syntax(Syntax::BOOLEAN),
         variable("CILIUM_INSTALL_IPTABLES_RULES", "",
             "Accept pods' traffic in the node's forward chains whose policy is to drop; if unset, on in a new installation")
@@ -220,7 +220,7 @@ impl Options {
     }
 
     pub(crate) fn checks_sources(&self) -> bool {
-        self.checks_sources.unwrap_or(self.defaults == Defaults::V2)
+        self.checks_sources.unwrap_or(true)
     }
 
     pub(super) fn edits_firewall(&self) -> bool {

@@ -14,6 +14,7 @@ use ops::health::ReadyHandle;
 use super::prepare::{load_revocations, open_ca_source};
 use crate::backend::ClusterBackend;
 use crate::certificates::MeshCa;
+use crate::certificates::delayed::DelayedCa;
 use crate::certificates::external::ExternalCa;
 use crate::certificates::reconciler::{CaContext, CaReconciler};
 use crate::config::Config;
@@ -26,6 +27,7 @@ pub(super) enum OpenedCa {
     Own {
         ca: Arc<ReloadableCa>,
         source: CaSource,
+        delayed: Box<DelayedCa>,
         ready: ReadyHandle,
     },
     External(Arc<ExternalCa>),
@@ -68,10 +70,15 @@ impl OpenedCa {
             config.ca.root_settle_time,
             SystemTime::now(),
         )?;
+        let (delayed, earlier) = DelayedCa::open(config, cluster.client()).await;
+        if let Some(Err(error)) = earlier.map(|earlier| ca.resume(&earlier, SystemTime::now())) {
+            tracing::warn!(%error, "the CA of a delayed root rotation is unusable, so its steps are taken at once");
+        }
         load_revocations(config, cluster, &ca, &material).await;
         Ok(Self::Own {
             ca: Arc::new(ca),
             source,
+            delayed: Box::new(delayed),
             ready,
         })
     }
@@ -84,8 +91,13 @@ impl OpenedCa {
         state: &SharedState,
         resolver: &Arc<ServingCertResolver>,
     ) -> (MeshCa, Option<CaReconciler>) {
-        let (ca, source, ready) = match self {
-            Self::Own { ca, source, ready } => (ca, source, ready),
+        let (ca, source, delayed, ready) = match self {
+            Self::Own {
+                ca,
+                source,
+                delayed,
+                ready,
+            } => (ca, source, *delayed, ready),
             Self::External(external) => return (MeshCa::External(external), None),
         };
 
@@ -98,11 +110,14 @@ impl OpenedCa {
             authorizer: Arc::new(authorizer),
             index: Arc::clone(&state.index),
         };
+        let xds_cache = Arc::clone(&state.xds_cache);
         let reconciler = CaReconciler {
             context: context.clone(),
             source,
+            delayed,
             roots_path: config.ca.roots_path(),
             crl_path: config.ca.crl_path(),
+            push: Box::new(move |change| xds_cache.publish_apart(change)),
             resolver: Arc::clone(resolver),
             names: config.ca.serving_names.clone(),
             ready,

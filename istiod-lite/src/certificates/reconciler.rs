@@ -15,11 +15,15 @@ use ca::authenticate::{Caller, IdentityDenial, NodeAuthorizer};
 use ca::signing::ServingName;
 use ca::{CaSource, ReloadableCa, ReplicaRecord};
 use model::index::Index;
+use model::output::xds::{Content, ResourceChange, ResourceKey, ResourceType};
 use ops::health::ReadyHandle;
 use parking_lot::RwLock;
+use prost::Message as _;
+use proto::machine::RevocationLists;
 use rustls::sign::CertifiedKey;
 use spiffe::SpiffeId;
 
+use super::delayed::DelayedCa;
 use super::pods::IndexedPods;
 use crate::serving::ServingCertResolver;
 
@@ -63,15 +67,17 @@ impl CaContext {
 }
 
 /// The inputs and outputs of the reconcile loop.
-#[derive(Debug)]
 pub(crate) struct CaReconciler {
     pub context: CaContext,
     /// Where the CA is loaded from.
     pub source: CaSource,
+    pub delayed: DelayedCa,
     /// The file that the root bundle is published to.
     pub roots_path: PathBuf,
     /// The file that the revocation lists are published to. None if they are not read.
     pub crl_path: Option<PathBuf>,
+    /// Serves the lists by xDS, to machines.
+    pub push: Box<dyn Fn(ResourceChange) + Send + Sync>,
     pub resolver: Arc<ServingCertResolver>,
     pub names: Vec<ServingName>,
     pub ready: ReadyHandle,
@@ -93,12 +99,14 @@ impl CaReconciler {
             .is_ok();
         let mut unpublished = valid && !self.publish();
         let mut crl_unpublished = !self.publish_crl();
+        self.push_crl();
         self.renew_serving(&mut renewal, false);
         ops::task::spawn("CA reconciler", async move {
             loop {
                 if let Some(material) = self.source.poll().await {
                     if let (Ok(material), Some(_)) = (&material, &self.crl_path) {
                         self.context.ca.revocations().load(material);
+                        self.push_crl();
                         crl_unpublished = true;
                     }
                     self.context.ca.set_desired(material);
@@ -113,6 +121,7 @@ impl CaReconciler {
                 unpublished |= changes.roots;
                 unpublished = unpublished && !self.publish();
                 self.renew_serving(&mut renewal, changes.roots || changes.signer);
+                self.delayed.set(self.context.ca.delayed()).await;
             }
         });
     }
@@ -154,6 +163,25 @@ impl CaReconciler {
             tracing::error!(%path, %error, "the revocation list can't be written");
         }
         written.is_ok()
+    }
+
+    /// Sends the revocation lists to machines. While no valid ones are known, machines keep theirs.
+    fn push_crl(&self) {
+        let content = match self.context.ca.revocations().pem() {
+            Some(pem) if pem.is_empty() => Content::Absent,
+            Some(pem) => {
+                let pem = pem.to_string();
+                Content::Present(RevocationLists { pem }.encode_to_vec().into())
+            }
+            None if self.crl_path.is_none() => Content::Absent,
+            None => Content::Unknown,
+        };
+        let key = ResourceKey::new(
+            ResourceType::RevocationLists,
+            None,
+            ca::revocation::CRL_FILE,
+        );
+        (self.push)(ResourceChange { key, content });
     }
 
     /// Renews the serving certificate if needed, and updates readiness.

@@ -191,7 +191,7 @@ const VARIABLES: &[Variable] = &[
         .flag("traffic-exclusion-namespaces").syntax(Syntax::List),
     variable("EGRESS_MODE", "allow", "What ztunnel does with a connection that leaves the cluster, unless a ServiceEntry lists its destination; set it on the node agent too")
         .flag("egress-mode").syntax(Syntax::OneOf(&["allow", "audit", "deny"])),
-    variable("EGRESS_SERVICE_ENTRY_NAMESPACES", "", "Namespaces whose ServiceEntries allow egress for all pods, besides the root namespace, separated by commas")
+    variable("EGRESS_SERVICE_ENTRY_NAMESPACES", "", "Namespaces whose ServiceEntries allow egress for all pods and may redirect it, besides the root namespace, separated by commas")
         .flag("egress-service-entry-namespaces").syntax(Syntax::List),
     variable("ENFORCE_NETWORK_POLICY", "false", "Whether ztunnels and waypoints enforce Kubernetes NetworkPolicies on the ports and peers inside tunnels")
         .flag("enforce-network-policy").syntax(Syntax::BOOLEAN),

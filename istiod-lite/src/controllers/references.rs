@@ -33,6 +33,7 @@ pub(crate) use self::contents::Updates;
 use self::schedule::{PollSchedule, ReadResult};
 use self::watches::Watches;
 use crate::api_reads::get;
+use crate::held_bytes::HeldBytes;
 use crate::inputs::UnknownInputs;
 
 /// How many objects are read for one namespace. Those that come later by kind and name are refused.
@@ -111,10 +112,11 @@ impl Wanted {
     }
 }
 
-#[derive(Debug, Clone, Copy)]
+#[derive(Debug)]
 pub(crate) struct Settings {
     pub(crate) poll_interval: Duration,
     pub(crate) watches_secrets: bool,
+    pub(crate) held_bytes: Arc<HeldBytes>,
 }
 
 /// Sends the content of each wanted object whenever it changes. A failed request keeps the previous content. An object
@@ -129,7 +131,7 @@ pub(crate) async fn run(
 ) {
     let mut schedule = PollSchedule::new(settings.poll_interval);
     let mut watches = Watches::new(client.clone());
-    let mut contents = Contents::new(unknown);
+    let mut contents = Contents::new(unknown, settings.held_bytes);
     let mut reads = FuturesUnordered::new();
     let mut next_round = None;
     wanted.mark_changed();

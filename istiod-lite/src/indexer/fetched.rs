@@ -74,6 +74,7 @@ impl FetchedInputs {
             let settings = references::Settings {
                 poll_interval: config.poll_interval,
                 watches_secrets: config.watches_secrets,
+                held_bytes: Arc::clone(&state.held_bytes),
             };
             let unknown = Arc::clone(&state.unknown_inputs);
             let fetch = references::run(wanted, updates, client, settings, unknown, drain.clone());

@@ -9,7 +9,7 @@ use cluster::ObjectKey;
 use model::input::istio::request_authentication::{FetchedJwks, JwksSource};
 use ops::shutdown::DrainSignal;
 
-use super::{SharedState, remote, values};
+use super::{SharedState, host_ages, remote, values};
 use crate::controllers::leader::Leadership;
 use crate::inputs::storage::{Document, Location, Storage, Validity, Values};
 use crate::inputs::{Input, InputKind, StoredInput, UnknownInputs};
@@ -192,6 +192,10 @@ impl InputWriter {
         for (namespace, input, pin) in state.modules.pins() {
             let owner = values.entry(values::namespace_owner(&namespace));
             owner.or_default().insert(input, pin.into());
+        }
+        for (input, hosts) in host_ages::encode(&state.index.read()) {
+            let owner = values.entry(values::namespace_owner(&input.name));
+            owner.or_default().insert(input, hosts.into());
         }
         values
     }

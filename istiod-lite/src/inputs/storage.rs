@@ -31,7 +31,7 @@ const BYTES_PER_SECOND: u64 = 16 << 10;
 /// One ConfigMap or file.
 #[derive(Debug, Clone, Copy, PartialEq, Eq)]
 pub(crate) enum Document {
-    /// The mesh configuration, and the JWKS, CA certificates and module digests of each namespace.
+    /// The mesh configuration, and the JWKS, CA certificates, module digests and hosts of each namespace.
     Keys,
     /// The exports of each remote cluster.
     Remotes,

@@ -16,6 +16,7 @@ use tokio::sync::Semaphore;
 use tokio::time::Instant;
 use wasm_fetch::{FetchError, Module, Source};
 
+use crate::held_bytes::{HeldBytes, Holder, NO_ROOM};
 use crate::inputs::{Input, InputKind, StoredInput, UnknownInputs};
 
 /// Namespaces share no limit on fetches in progress, so a silent registry delays only its own namespace.
@@ -32,6 +33,7 @@ const PAUSE_PER_COST: u32 = 20;
 pub(super) struct Catalog {
     /// The bytes of modules that one namespace may have.
     budget: usize,
+    held: Arc<HeldBytes>,
     unknown: Arc<UnknownInputs>,
     /// By resource name.
     plugins: BTreeMap<Arc<str>, Plugin>,
@@ -159,9 +161,10 @@ impl Entry {
 }
 
 impl Catalog {
-    pub(super) fn new(budget: usize, unknown: Arc<UnknownInputs>) -> Self {
+    pub(super) fn new(budget: usize, held: Arc<HeldBytes>, unknown: Arc<UnknownInputs>) -> Self {
         Self {
             budget,
+            held,
             unknown,
             plugins: BTreeMap::new(),
             entries: BTreeMap::new(),
@@ -217,8 +220,11 @@ impl Catalog {
         }
 
         // Only now, so that a plugin that moves to another proxy keeps its module.
-        for (name, key) in released {
-            self.release(&name, key);
+        if !released.is_empty() {
+            for (name, key) in released {
+                self.release(&name, key);
+            }
+            self.charge();
         }
     }
 
@@ -272,6 +278,7 @@ impl Catalog {
             }
         }
         adopted.iter().for_each(|key| self.mark_changed(key));
+        self.charge();
     }
 
     pub(super) fn pins(&self) -> Vec<(String, Input, Vec<u8>)> {
@@ -344,13 +351,31 @@ impl Catalog {
         modules.map(Bytes::len).sum()
     }
 
-    fn remaining_budget(&self, namespace: &str) -> usize {
+    fn charge(&self) {
+        self.held.set(Holder::Modules, self.held_bytes());
+    }
+
+    fn held_by(&self, namespace: &str) -> usize {
         let own = self
             .entries
             .iter()
             .filter(|(key, _)| key.namespace == namespace);
         let held = own.filter_map(|(_, entry)| entry.bytes.as_ref());
-        self.budget.saturating_sub(held.map(Bytes::len).sum())
+        held.map(Bytes::len).sum()
+    }
+
+    /// How large another module of a namespace may be, and why a larger one is refused.
+    fn room(&self, namespace: &str) -> (usize, String) {
+        let held = self.held_by(namespace);
+        let (own, in_total) = (self.budget.saturating_sub(held), self.held.room(held));
+        if in_total < own {
+            return (in_total, NO_ROOM.to_owned());
+        }
+        let reason = format!(
+            "the modules of namespace {namespace} have more than {} bytes (the control plane's WASM_MAX_NAMESPACE_MODULE_BYTES)",
+            self.budget
+        );
+        (own, reason)
     }
 
     /// The missing modules that a fetch could start for, each with a plugin that can fetch it.
@@ -389,7 +414,7 @@ impl Catalog {
 
             self.fetching.insert(key.clone());
             fetches.push(Fetch {
-                limit: self.remaining_budget(&key.namespace),
+                limit: self.room(&key.namespace).0,
                 lookups: self.lookups_of(&key.namespace),
                 key,
                 started_at: now,
@@ -417,11 +442,7 @@ impl Catalog {
     ) {
         let key = &fetch.key;
         self.fetching.remove(key);
-        let remaining = self.remaining_budget(&key.namespace);
-        let over_budget = format!(
-            "the modules of namespace {} have more than {} bytes (the control plane's WASM_MAX_NAMESPACE_MODULE_BYTES)",
-            key.namespace, self.budget
-        );
+        let (remaining, over_budget) = self.room(&key.namespace);
 
         // The leader's digest may have arrived meanwhile.
         let is_current = |entry: &&mut Entry| {
@@ -473,6 +494,7 @@ impl Catalog {
         if entry.pin != before.0 || (entry.pin.is_none() && entry.error != before.1) {
             self.mark_changed(key);
         }
+        self.charge();
         if is_wasted {
             let cost = now.saturating_duration_since(fetch.started_at);
             self.delay_retries(key, MAX_RETRY_DELAY.min(cost * PAUSE_PER_COST), now);

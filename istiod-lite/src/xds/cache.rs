@@ -313,6 +313,17 @@ impl XdsCache {
         self.publish_with_served(changes, Vec::new());
     }
 
+    /// Publishes a resource that does not come from the index, and so does not complete the initial sync.
+    pub(crate) fn publish_apart(&self, change: ResourceChange) {
+        let mut tables = self.tables.write();
+        if tables.generation == 0 {
+            tables.types[change.key.kind as usize].apply(0, change);
+        } else {
+            drop(tables);
+            self.publish(vec![change]);
+        }
+    }
+
     /// Also changes [`ResourceTables::served_plugins`].
     pub fn publish_with_served(&self, changes: Vec<ResourceChange>, served: Vec<ResourceChange>) {
         let generation = {

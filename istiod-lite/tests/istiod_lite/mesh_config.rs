@@ -172,10 +172,6 @@ serviceScopeConfigs:
     let mut fixture = Fixture::start(&[&config_map("istio", chart)]).await;
     assert_eq!(fixture.reported(), [""; 0]);
     for (mesh, key) in [
-        (
-            "outboundTrafficPolicy: {mode: REGISTRY_ONLY}",
-            "outboundTrafficPolicy",
-        ),
         ("trustDomian: x", "trustDomian"),
         (
             "defaultConfig: {concurrency: 2}",

@@ -57,7 +57,6 @@ pub(crate) struct NodeOptions {
     pub families: Families,
     pub dns: Dns,
     /// Unless a label of the pod or its namespace says otherwise.
-    pub syns: Syns,
     /// The namespaces in which Istio's exclusion annotations count.
     pub exclusion_namespaces: Vec<String>,
     /// Whether the mesh's egress mode is `deny`. No other namespace may then exempt outbound ports.
@@ -465,7 +464,7 @@ impl AgentState {
             _ => None,
         };
         let labelled = chosen(&pod.labels).or_else(|| chosen(&self.namespace_of(pod).0));
-        labelled.unwrap_or(self.options.syns)
+        labelled.unwrap_or(Syns::Held)
     }
 
     /// The desired options, without the capture for which ztunnel has no listener in the pod.

@@ -52,9 +52,6 @@ const VARIABLES: &[Variable] = &[
     variable("AMBIENT_DNS_CAPTURE", "true",
         "Capture DNS in pods where ztunnel listens for it, unless a pod annotation overrides this")
         .flag("dns-capture").syntax(Syntax::BOOLEAN),
-    variable("HOLD_SYN", "false",
-        "Let `connect()` succeed only if the server accepts, unless the label `culvert.io/hold-syn` overrides this")
-        .flag("hold-syn").syntax(Syntax::BOOLEAN),
     variable("AMBIENT_IPV6", "true", "Program IPv6 as well").flag("ipv6").syntax(Syntax::BOOLEAN),
     variable("KUBELET_PROBES", "rewritten",
         "How pods recognize kubelet probes: by a rewritten source address (SNAT), or by a tag if the kernel \

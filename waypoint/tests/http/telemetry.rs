@@ -113,6 +113,21 @@ async fn a_route_enforces_its_rate_limit_and_sends_rate_limit_headers() {
 }
 
 #[tokio::test]
+async fn a_consumers_route_counts_against_the_limit_of_the_route_that_it_replaces() {
+    let mut env = TestEnv::new().await;
+    let vip = env.add_service("app", &[application("one").await]);
+    let mut consumer = route_table(None);
+    consumer.client_namespace = "shop".into();
+    consumer.http[0].name = "consumer".into();
+    let tables = vec![route_table(Some(hourly(2, None))), consumer];
+    env.serve_tables("app", Protocol::Http1, tables, None);
+
+    for status in [200, 200, 429] {
+        assert_eq!(env.get(vip, "/a").await.status, status);
+    }
+}
+
+#[tokio::test]
 async fn each_header_value_has_its_own_limit_and_grpc_gets_a_grpc_status() {
     let mut env = TestEnv::new().await;
     let vip = env.add_service("app", &[application("one").await]);

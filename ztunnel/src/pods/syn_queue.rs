@@ -1,10 +1,10 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Reads the netfilter queue of a pod that has opted in. An outbound SYN starts its connection. An inbound SYN is answered at once.
+//! Reads the netfilter queue of a pod, unless it has opted out. An outbound SYN starts its connection. An inbound SYN is answered at once.
 //!
 //! The queue is open only while this process accepts the pod's connections. Without it, the rules pass all SYNs.
 
 use std::io::{self, ErrorKind};
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::os::fd::AsFd as _;
 use std::sync::Arc;
 use std::time::{Duration, Instant};
@@ -12,6 +12,7 @@ use std::time::{Duration, Instant};
 use capture::contract::{INBOUND_PLAINTEXT_PORT, SYN_QUEUE};
 use capture::listener_lookup::ListenerLookup;
 use futures_util::FutureExt as _;
+use mesh::workload::TunnelProtocol;
 use nftables::packet_queue::{PacketQueue, QueueError, QueuedPacket, Verdict};
 use tokio::io::Interest;
 use tokio::sync::watch;
@@ -41,7 +42,7 @@ pub(super) async fn run(pod: Arc<PodContext>, mut accept_switch: watch::Receiver
             () = drain.requested() => return,
             changed = accept_switch.changed() => if changed.is_err() { return },
             _ = is_wanted.changed() => {}
-            // Boxed, so that a pod that has not opted in does not pay for its size.
+            // Boxed, so that a pod that has opted out does not pay for its size.
             () = async { Box::pin(serve_with_retries(&pod)).await }, if is_on => {}
         }
     }
@@ -115,6 +116,12 @@ fn start_outbound(pod: &Arc<PodContext>, syns: &Arc<HeldSyns>, packet: &QueuedPa
     workers.spawn(worker, pod.tasks.track_future(served));
 }
 
+fn is_mesh_pod(pod: &PodContext, address: IpAddr) -> bool {
+    let store = pod.shared.mesh.read();
+    let found = store.workload_by_ip(&pod.shared.settings.network, address);
+    found.is_some_and(|workload| workload.protocol == TunnelProtocol::Hbone)
+}
+
 /// Refuses a SYN to a closed port, if its client is allowed there. Any other goes on to the listener, so the application sees
 /// nothing before the handshake is complete, and a denied client cannot tell an open port from a closed one.
 fn judge_inbound(
@@ -124,6 +131,14 @@ fn judge_inbound(
     interface: u32,
 ) -> Verdict {
     let to = packet.destination;
+    if let Err(unknown) = pod.try_workload_for_address(to.ip())
+        && is_mesh_pod(pod, packet.source.ip())
+    {
+        // That client's ztunnel does not know this pod either. After a handshake, its data would follow in plaintext.
+        pod.record_rejection(Reporter::Destination, packet.source, to, &unknown.into());
+        return REFUSE;
+    }
+
     let finds = |port| {
         listeners
             .finds(SocketAddr::new(to.ip(), port), interface)

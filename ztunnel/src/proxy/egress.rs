@@ -1,5 +1,6 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Applies a pod's egress modes to its TCP connections: when they open, and periodically after that.
+//! Applies a pod's egress modes to its TCP connections, and refuses plaintext where a DestinationRule asks for TLS: when they open,
+//! and periodically after that.
 
 use std::net::IpAddr;
 
@@ -12,7 +13,7 @@ use tracing::info;
 use super::connections::{ConnectionView, DOUBLE_HBONE, HBONE, RequestedDestination, TCP};
 use super::context::PodContext;
 use crate::failure::Failure;
-use crate::route::required_keys;
+use crate::route::{RouteError, required_keys};
 
 const VIOLATIONS: &str = "culvert_egress_violations_total";
 
@@ -69,6 +70,14 @@ pub(crate) fn inspect(
     })
 }
 
+fn check_tls(pod: &PodContext, source: &Workload, view: &ConnectionView) -> Result<(), RouteError> {
+    let missing = call_of(source, view).and_then(|call| {
+        let name = || pod.names.of(call.original.ip()).into_iter().next();
+        call.missing_tls(&pod.shared.mesh.read(), source, name)
+    });
+    missing.map_or(Ok(()), |missing| Err(missing.into()))
+}
+
 /// Like [`inspect`]. With on-demand xDS, it fetches what might allow the connection before it reports a violation.
 async fn decide(
     pod: &PodContext,
@@ -95,6 +104,7 @@ pub(super) async fn admit(
     source: &Workload,
     view: &ConnectionView,
 ) -> Result<Option<OutsideCall>, Failure> {
+    check_tls(pod, source, view)?;
     let outside = decide(pod, source, view).await?;
     if let Some(violation) = outside.as_ref().and_then(|it| it.violation.as_ref()) {
         // A denial is in the access log.
@@ -117,6 +127,10 @@ pub(crate) async fn recheck(pod: &PodContext) {
     };
 
     for view in pod.connections.distinct_outbound() {
+        if let Err(missing) = check_tls(pod, &source, &view) {
+            pod.connections
+                .stop_outbound(&view, &missing.to_string().into());
+        }
         // A failed lookup closes nothing. Neither does a replaced process, which has dropped the ServiceEntries.
         if let Ok(Some(outside)) = decide(pod, &source, &view).await
             && let Some(denial) = outside.denial()

@@ -16,7 +16,7 @@ mod same_node;
 use std::borrow::Cow;
 use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
-use std::time::Instant;
+use std::time::{Duration, Instant};
 
 use bytes::Bytes;
 use futures_util::FutureExt as _;
@@ -43,6 +43,7 @@ use crate::telemetry::{ConnectionLabels, ConnectionRecord, PeerLabels, Reporter,
 
 /// Maximum number of endpoints that one connection skips because their host name does not resolve.
 const MAX_DNS_FALLBACKS: usize = 3;
+const NEW_SERVICE_WAIT: Duration = Duration::from_secs(5);
 
 /// Serves a captured connection. `destination` is its original destination.
 pub(crate) fn serve(
@@ -143,7 +144,13 @@ impl OutboundContext<'_> {
             client.reject(&failure, self.worker).await;
             return None;
         }
-        match self.next_hop(&[]).await {
+        let hop = match self.next_hop(&[]).await {
+            Err(rejected) if rejected.is_unannounced() => {
+                Box::pin(self.await_service(rejected)).await
+            }
+            decided => decided,
+        };
+        match hop {
             Ok(hop) => self.open_via(client, hop).await,
             Err(rejected) => {
                 let failure = self.record_rejection(rejected);
@@ -151,6 +158,21 @@ impl OutboundContext<'_> {
                 None
             }
         }
+    }
+
+    /// A client can learn a new Service's address from DNS just before this proxy hears of that Service.
+    async fn await_service(&self, rejected: RejectedRoute) -> Result<Hop, RejectedRoute> {
+        let mut changes = self.pod.shared.mesh.changes();
+        let announced = async {
+            loop {
+                match self.next_hop(&[]).await {
+                    Err(again) if again.is_unannounced() && changes.changed().await.is_ok() => {}
+                    decided => return decided,
+                }
+            }
+        };
+        let decided = tokio::time::timeout(NEW_SERVICE_WAIT, announced).await;
+        decided.unwrap_or(Err(rejected))
     }
 
     async fn open_via(&self, client: ClientSocket, hop: Hop) -> Option<OpenConnection> {

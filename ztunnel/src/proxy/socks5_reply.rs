@@ -87,7 +87,9 @@ impl Reply {
 
     fn from_route_error(error: &RouteError) -> Self {
         match error {
-            RouteError::Loop(_) | RouteError::NoIdentities { .. } => Self::NotAllowed,
+            RouteError::Loop(_) | RouteError::NoIdentities { .. } | RouteError::MissingTls(_) => {
+                Self::NotAllowed
+            }
             RouteError::NoGateway { .. } | RouteError::NotAService { .. } => {
                 Self::NetworkUnreachable
             }
@@ -97,6 +99,7 @@ impl Reply {
             | RouteError::NoAddress(_)
             | RouteError::EndpointLoop(_)
             | RouteError::DeletedUdpServer(_)
+            | RouteError::UnknownService(_)
             | RouteError::UnknownOwner { .. }
             | RouteError::UnresolvedUdpHost { .. }
             | RouteError::UnresolvedHost { .. } => Self::HostUnreachable,

@@ -4,7 +4,7 @@
 //! An EndpointSlice, WorkloadEntry or ServiceEntry can name the address of a mesh pod or a cluster IP, or a host name that
 //! resolves to one. The connection then takes the route of a client that dials that address, with its tunnel and waypoint.
 
-use std::net::SocketAddr;
+use std::net::{IpAddr, SocketAddr};
 use std::sync::Arc;
 
 use hbone::wire::Authority;
@@ -38,7 +38,24 @@ fn declared(route: &Route) -> Option<(SocketAddr, &Workload, Option<&Arc<Service
     }
 }
 
-/// Replaces a route to a declared endpoint by the route to the mesh pod or Service that has its address.
+/// The node may lead the address of a Service that is not yet announced to a mesh pod, so it gets no plaintext.
+pub(super) fn check_announced(
+    store: &Store,
+    source: &Workload,
+    ip: IpAddr,
+) -> Result<(), RouteError> {
+    let is_cluster_ip = source
+        .service_ranges
+        .iter()
+        .any(|range| range.contains(&ip));
+    if is_cluster_ip && store.kubernetes_owner(&source.network, ip).is_none() {
+        return Err(RouteError::UnknownService(ip));
+    }
+    Ok(())
+}
+
+/// Replaces a route to a declared endpoint by the route to the mesh pod or Service that has its address. Rejects plaintext to a
+/// Service that is not announced.
 pub fn reroute_declared(
     store: &Store,
     input: &RouteInput<'_>,
@@ -76,6 +93,15 @@ pub fn reroute_declared(
             }
             break;
         }
+    }
+
+    if let Route::Passthrough { destination } | Route::Direct { destination, .. } = &route
+        && let Err(reason) = check_announced(store, input.source, destination.ip())
+    {
+        return Route::Rejected {
+            reason,
+            service: None,
+        };
     }
     route
 }

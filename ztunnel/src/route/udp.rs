@@ -11,6 +11,7 @@ use mesh::{NoEndpoint, Service, Store, Workload, udp};
 use network_policy::{Direction, Flow, Protocol};
 use proxy_core::network_policies::check;
 
+use super::declared::check_announced;
 use super::{RouteError, own_host};
 
 /// Of a Service's endpoints that are not pods. They cost nothing to declare, and each is compared with every rule.
@@ -91,6 +92,7 @@ impl UdpInput<'_> {
         let Some(service) =
             addressed.filter(|service| service.load_balancer.mode != Mode::Passthrough)
         else {
+            check_announced(store, source, destination.ip())?;
             route.workload = store
                 .visible_workload(&source.network, destination.ip(), Some(&source.namespace))
                 .cloned();

@@ -10,7 +10,7 @@ use admin_api::istiod::Problems;
 use admin_api::ztunnel::State;
 use cluster::{Document, Kind};
 use model::analysis::Deployed;
-use model::installation::Installation;
+use model::installation::{EgressSettings, Installation};
 use serde_json::{Value, json};
 use time::OffsetDateTime;
 
@@ -144,15 +144,21 @@ pub(super) fn after_applying(
     let mut stored = objects::list_all(&mesh)?;
     let mut applied = apply(&stored, manifests);
     let pods = mesh.mesh_pods().ok();
-    let listed = pods
-        .as_ref()
-        .and_then(|pods| pods.agent_variable("TRAFFIC_EXCLUSION_NAMESPACES"));
+    let names = |list: Option<&str>| {
+        let names = list.unwrap_or_default().split(',');
+        Vec::from_iter(names.map(|name| name.trim().to_owned()))
+    };
+    let pods = pods.as_ref();
     let installation = Installation {
-        exclusion_namespaces: listed
-            .unwrap_or_default()
-            .split(',')
-            .map(|name| name.trim().to_owned())
-            .collect(),
+        exclusion_namespaces: names(
+            pods.and_then(|pods| pods.agent_variable("TRAFFIC_EXCLUSION_NAMESPACES")),
+        ),
+        egress: EgressSettings {
+            entry_namespaces: names(
+                pods.and_then(|pods| pods.control_variable("EGRESS_SERVICE_ENTRY_NAMESPACES")),
+            ),
+            ..EgressSettings::default()
+        },
         revision: mesh.revision().map(str::to_owned),
         enforces_network_policy: enforces_network_policy(&mesh),
         ..installation(&applied, arguments)

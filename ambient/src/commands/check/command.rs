@@ -74,7 +74,7 @@ pub(crate) fn render(findings: &[Finding], output: Output) -> (String, ExitCode)
 
 pub(crate) fn findings(ztunnels: &Ztunnels, scope: &Scope) -> Vec<Finding> {
     let mut findings = Vec::new();
-    let mut opt_ins = held_syns::OptIns::default();
+    let mut hold_labels = None;
     let mut egress = StrictestMode::default();
     if ztunnels.uses_cluster() {
         let namespace = &ztunnels.system_namespace;
@@ -105,20 +105,14 @@ pub(crate) fn findings(ztunnels: &Ztunnels, scope: &Scope) -> Vec<Finding> {
         // A user who may not list these gets only the reasons that ztunnel knows.
         let labelled = |kind, label| {
             let path = format!("/api/v1/{kind}?labelSelector={label}");
-            ztunnels.cluster.items(&path).unwrap_or_default()
+            ztunnels.cluster.items(&path).ok()
         };
-        opt_ins = held_syns::OptIns {
-            is_default: pods
-                .as_ref()
-                .is_ok_and(|pods| pods.agent_variable("HOLD_SYN") == Some("true")),
-            namespaces: labelled("namespaces", held_syns::LABEL),
-            pods: labelled("pods", held_syns::LABEL),
-        };
-        let replicas = pods.iter().flat_map(|pods| &pods.replicas);
-        let mut modes = replicas.filter_map(|replica| replica.variables.get("EGRESS_MODE"));
+        let both = labelled("namespaces", held_syns::LABEL).zip(labelled("pods", held_syns::LABEL));
+        hold_labels = both.map(|(namespaces, pods)| held_syns::Labelled { namespaces, pods });
         egress = StrictestMode::new(
-            modes.next().map(String::as_str),
-            &labelled("namespaces", model::wellknown::EGRESS),
+            pods.iter()
+                .find_map(|pods| pods.control_variable("EGRESS_MODE")),
+            &labelled("namespaces", model::wellknown::EGRESS).unwrap_or_default(),
         );
 
         findings.extend(match pods {
@@ -137,7 +131,7 @@ pub(crate) fn findings(ztunnels: &Ztunnels, scope: &Scope) -> Vec<Finding> {
             let evaluate = |QueryResult::<ConfigDump> { target, result }| {
                 let mut ignored = Vec::new();
                 if let Ok(ConfigDump { state, .. }) = &result {
-                    ignored = held_syns::check(&target, state, &opt_ins);
+                    ignored = held_syns::check(&target, state, hold_labels.as_ref());
                     ignored.extend(egress.check(&target, state));
                     ignored.extend(older_connections::check(&target, state));
                 }

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Compares the pods that ask for held SYNs with those whose ztunnel holds them. No I/O.
+//! Reports the pods whose SYNs are not held, although they have not opted out. No I/O.
 
 use std::collections::BTreeMap;
 
@@ -10,16 +10,14 @@ use crate::kubernetes::Object;
 
 pub(super) const LABEL: &str = "culvert.io/hold-syn";
 
-/// Where the setting is made. The objects need only include those with the label.
-#[derive(Default)]
-pub(super) struct OptIns {
-    pub is_default: bool,
+/// The namespaces and pods that have the label.
+pub(super) struct Labelled {
     pub namespaces: Vec<Object>,
     pub pods: Vec<Object>,
 }
 
-impl OptIns {
-    fn include(&self, pod: &PodInfo) -> bool {
+impl Labelled {
+    fn holds(&self, pod: &PodInfo) -> bool {
         let chosen = |objects: &[Object], namespace: &str, name: &str| {
             let mut all = objects.iter().map(|object| &object.metadata);
             let found = all.find(|found| found.namespace == namespace && found.name == name)?;
@@ -31,12 +29,12 @@ impl OptIns {
         };
         chosen(&self.pods, &pod.namespace, &pod.name)
             .or_else(|| chosen(&self.namespaces, "", &pod.namespace))
-            .unwrap_or(self.is_default)
+            .unwrap_or(true)
     }
 }
 
-/// One warning for each reason. Traffic still flows, so none is a failure.
-pub(super) fn check(ztunnel: &str, state: &State, opt_ins: &OptIns) -> Vec<Finding> {
+/// One warning for each reason. Traffic still flows, so none is a failure. Without `labelled`, only ztunnel's own reasons count.
+pub(super) fn check(ztunnel: &str, state: &State, labelled: Option<&Labelled>) -> Vec<Finding> {
     let mut by_reason = BTreeMap::<&str, Vec<&PodInfo>>::new();
     // ztunnel's own pod is not captured.
     let is_captured = |pod: &&admin_api::ztunnel::Pod| {
@@ -45,8 +43,8 @@ pub(super) fn check(ztunnel: &str, state: &State, opt_ins: &OptIns) -> Vec<Findi
     for pod in state.workload_state.values().filter(is_captured) {
         let reason = match &pod.hold_syn {
             Some(hold) => hold.error.as_deref(),
-            None => opt_ins
-                .include(&pod.info)
+            None => labelled
+                .is_some_and(|labelled| labelled.holds(&pod.info))
                 .then_some("this node's ztunnel or node agent is Istio's"),
         };
         if let Some(reason) = reason {
@@ -72,10 +70,10 @@ mod tests {
 
     use super::*;
 
-    fn warnings(hold_syn: &Value, opt_ins: &OptIns) -> Vec<String> {
+    fn warnings(hold_syn: &Value, labels: Option<&Labelled>) -> Vec<String> {
         let pod = json!({"state": "Up", "info": {"namespace": "shop", "name": "web"}, "holdSyn": hold_syn});
         let state = from_value(json!({"workloadState": {"uid": pod}})).unwrap();
-        let findings = check("a (ztunnel-a)", &state, opt_ins).into_iter();
+        let findings = check("a (ztunnel-a)", &state, labels).into_iter();
         findings.map(|finding| finding.message).collect()
     }
 
@@ -87,21 +85,24 @@ mod tests {
     }
 
     #[test]
-    fn a_pod_that_asks_and_is_not_held_is_a_warning() {
-        let mut opt_ins = OptIns::default();
-        assert!(warnings(&Value::Null, &opt_ins).is_empty());
+    fn a_pod_that_is_not_held_is_a_warning_unless_it_opts_out() {
+        let mut labels = Labelled {
+            namespaces: Vec::new(),
+            pods: Vec::new(),
+        };
+        assert!(warnings(&json!({}), Some(&labels)).is_empty());
+        assert!(warnings(&Value::Null, Some(&labels))[0].contains("is Istio's"));
 
-        opt_ins.namespaces = labelled("", "shop", "enabled");
-        assert!(warnings(&json!({}), &opt_ins).is_empty());
-        assert!(warnings(&Value::Null, &opt_ins)[0].contains("is Istio's"));
+        labels.namespaces = labelled("", "shop", "disabled");
+        assert!(warnings(&Value::Null, Some(&labels)).is_empty());
 
-        opt_ins.pods = labelled("shop", "web", "disabled");
-        assert!(warnings(&Value::Null, &opt_ins).is_empty());
+        labels.pods = labelled("shop", "web", "enabled");
+        assert_eq!(warnings(&Value::Null, Some(&labels)).len(), 1);
     }
 
     #[test]
     fn ztunnels_own_reason_is_shown() {
         let failed = json!({"error": "the kernel lacks the module nft_queue"});
-        assert!(warnings(&failed, &OptIns::default())[0].ends_with("the module nft_queue"));
+        assert!(warnings(&failed, None)[0].ends_with("the module nft_queue"));
     }
 }

@@ -413,10 +413,10 @@ pub(super) fn entry_for(host: &str, ztunnels: &Ztunnels) -> Option<String> {
     let cause = match entry.text("/spec/resolution") {
         _ if spec.hosts.iter().all(|listed| listed != host) => "has only a similar host",
         "" | "NONE" => "has resolution NONE and so gets no address; use DNS, or list addresses",
-        _ if entry.value["spec"]["exportTo"].is_array() => {
+        _ if entry.value["spec"]["exportTo"][0].is_string() => {
             "has the host, but its exportTo hides it from other namespaces"
         }
-        _ => "has the host, but no address",
+        _ => "has the host, but not for this client; `ambient analyze` shows why",
     };
     Some(format!("; {object} {cause} ({})", fields.join("; ")))
 }

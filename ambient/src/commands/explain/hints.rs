@@ -43,9 +43,7 @@ fn for_code(code: &Code) -> Option<&'static str> {
         Code::Timeout => {
             "the backend is slower than the timeout of the route's rule, or of one of its tries"
         }
-        Code::EgressDenied => {
-            "list the host and the port in a ServiceEntry of one of those namespaces"
-        }
+        Code::EgressDenied => "list the host and the port in such a ServiceEntry",
         Code::Overflow => "the DestinationRule's connectionPool is too small for the load",
         _ => return None,
     })

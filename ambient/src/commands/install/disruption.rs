@@ -186,11 +186,7 @@ pub(super) fn refuse(cluster: &Cluster, earlier: &Record, plan: &Plan) -> Result
         &earlier.values,
         &plan.record.values,
     )?);
-    harms.extend(network_policies::harms(
-        cluster,
-        &earlier.values,
-        &plan.record.values,
-    )?);
+    harms.extend(network_policies::harms(cluster, &plan.settings)?);
     if plan.record.has("DaemonSet", "ipam-agent")
         && !earlier.has("DaemonSet", "ipam-agent")
         && users::pods(cluster)?.iter().any(users::has_pod_address)

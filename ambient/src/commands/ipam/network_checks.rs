@@ -78,11 +78,8 @@ pub(super) fn policies(inventory: &Inventory) -> Problems {
             Some(&metadata.namespace) == system_namespace && metadata.name.starts_with("istiod");
         let (level, fix) = match is_own {
             true => (Warning, "every pod can read the control plane's metrics"),
-            false if kind == "NetworkPolicy" => {
+            false if kind == "NetworkPolicy" || kind == "CiliumNetworkPolicy" => {
                 (Failure, "set the chart's ipam.k8sNetworkPolicy.enabled")
-            }
-            false if kind == "CiliumNetworkPolicy" => {
-                (Failure, "set the chart's networkPolicy.cilium")
             }
             false => (Failure, "use a NetworkPolicy or an AuthorizationPolicy"),
         };
@@ -96,30 +93,18 @@ pub(super) fn policies(inventory: &Inventory) -> Problems {
 
 /// An agent that passes the mesh's tunnels leaves them to the mesh, which must then enforce every kind that the agent does.
 pub(super) fn tunnels(inventory: &Inventory) -> Problems {
-    let agents = inventory.components.iter().filter(|pod| pod.is(AGENT));
-    let passing =
-        Vec::from_iter(agents.filter(|it| it.setting("mesh-enforces-network-policy") == ["true"]));
-    let has_cilium = passing
-        .iter()
-        .any(|it| it.setting("enforce-cilium-network-policy") == ["true"]);
-
-    // The first variable implies the second.
-    let [cilium, kubernetes] = ["ENFORCE_CILIUM_NETWORK_POLICY", "ENFORCE_NETWORK_POLICY"];
-    let (kind, needed) = if has_cilium {
-        ("CiliumNetworkPolicy", cilium)
-    } else {
-        ("NetworkPolicy", kubernetes)
-    };
-    let enforces = |variables: &Variables| {
-        let is_set = |name| variables.get(name).is_some_and(|value| value == "true");
-        is_set(cilium) || is_set(needed)
-    };
-    if passing.is_empty() || inventory.control_plane.iter().all(enforces) {
+    // It implies ENFORCE_NETWORK_POLICY.
+    const NEEDED: &str = "ENFORCE_CILIUM_NETWORK_POLICY";
+    let mut agents = inventory.components.iter().filter(|pod| pod.is(AGENT));
+    let passes = agents.any(|it| it.setting("mesh-enforces-network-policy") == ["true"]);
+    let enforces =
+        |variables: &Variables| variables.get(NEEDED).is_some_and(|value| value == "true");
+    if !passes || inventory.control_plane.iter().all(enforces) {
         return Vec::new();
     }
     let message = format!(
-        "no {kind} applies between mesh pods, because the agents pass their tunnels and the control plane does not enforce it: \
-         set {needed}=true there"
+        "not every policy applies between mesh pods, because the agents pass their tunnels and the control plane does not enforce \
+         both kinds: set {NEEDED}=true there"
     );
     vec![(Failure, message)]
 }

@@ -338,18 +338,11 @@ fn another_networks_nodes_and_unlisted_pools_are_no_failure() {
 #[test]
 fn tunnels_that_pass_the_agent_need_a_control_plane_that_enforces_the_same_kinds() {
     let passes = "--mesh-enforces-network-policy=true";
-    let cilium = "--enforce-cilium-network-policy=true";
-    for (args, variable, unenforced) in [
-        (&[cilium][..], "OTHER", None),
-        (&[passes], "OTHER", Some("NetworkPolicy")),
-        (&[passes], "ENFORCE_NETWORK_POLICY", None),
-        (&[passes], "ENFORCE_CILIUM_NETWORK_POLICY", None),
-        (
-            &[passes, cilium],
-            "ENFORCE_NETWORK_POLICY",
-            Some("CiliumNetworkPolicy"),
-        ),
-        (&[passes, cilium], "ENFORCE_CILIUM_NETWORK_POLICY", None),
+    for (args, variable, is_open) in [
+        (&[][..], "OTHER", false),
+        (&[passes], "OTHER", true),
+        (&[passes], "ENFORCE_NETWORK_POLICY", true),
+        (&[passes], "ENFORCE_CILIUM_NETWORK_POLICY", false),
     ] {
         let mut inventory = inventory(&[("agent", component("ipam-agent", "a", args))]);
         inventory.control_plane = vec![[(variable.to_owned(), "true".to_owned())].into()];
@@ -357,10 +350,11 @@ fn tunnels_that_pass_the_agent_need_a_control_plane_that_enforces_the_same_kinds
         let failed = findings(&inventory)
             .iter()
             .any(|it| it.level == Level::Failure);
-        assert_eq!(failed, unenforced.is_some(), "{args:?}, {variable}");
-        if let Some(kind) = unenforced {
-            assert!(problems(&inventory).contains(&format!("no {kind} applies")));
-        }
+        assert_eq!(failed, is_open, "{args:?}, {variable}");
+        assert_eq!(
+            problems(&inventory).contains("not every policy applies"),
+            is_open
+        );
     }
 }
 

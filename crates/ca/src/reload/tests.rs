@@ -483,3 +483,39 @@ fn a_name_constraint_that_permits_the_control_plane_is_accepted() {
         ca.intermediate
     );
 }
+
+#[test]
+fn a_delayed_step_still_waits_after_a_restart() {
+    let directory = TempDir::new().unwrap();
+    let [old, new] = ["old", "new"].map(|name| TestCa::new(name, now() + 365 * DAY));
+    old.write(&directory, &[&old]);
+    let first = open(&directory);
+    renew(&first, &proxy("a")).unwrap();
+    assert!(first.delayed().is_none());
+    new.write(&directory, &[&old, &new]);
+    reload(&first);
+    let delayed = first.delayed().unwrap();
+
+    let second = open(&directory);
+    second.resume(&delayed, now()).unwrap();
+    assert_eq!(second.advance(now(), |_, _| true), CaChanges::default());
+    assert!(second.active().same_signer(&first.active()));
+    assert_eq!(second.delayed(), Some(delayed));
+
+    // By then, the certificates of the first process have expired.
+    assert!(second.advance(now() + DAY, |_, _| true).signer);
+    assert!(second.delayed().is_none());
+}
+
+#[test]
+fn a_restart_takes_an_unrelated_ca_as_it_is() {
+    let directory = TempDir::new().unwrap();
+    let [old, other] = ["old", "other"].map(|name| TestCa::new(name, now() + 365 * DAY));
+    old.write(&directory, &[&old]);
+    let delayed = CaMaterial::from_directory(directory.path()).unwrap();
+    other.write(&directory, &[&other]);
+
+    let restarted = open(&directory);
+    restarted.resume(&delayed, now()).unwrap();
+    assert!(restarted.active().same_signer(&restarted.desired()));
+}

@@ -169,6 +169,8 @@ pub(crate) struct ReplicaCache {
     read_at: Option<Instant>,
     /// Whether this is the only replica.
     single: bool,
+    /// For the only replica: until when the certificates of its previous process may be in use. They are not recorded.
+    pub(crate) inherited_until: Option<SystemTime>,
 }
 
 impl ReplicaCache {
@@ -196,6 +198,9 @@ impl ReplicaCache {
 
     /// The other replicas' current state, without expired certificates.
     pub(crate) fn peers(&self, clock: SystemTime, now: Instant) -> PeerReplicas {
+        if self.inherited_until.is_some_and(|until| clock < until) {
+            return PeerReplicas::Unknown;
+        }
         if self.single {
             return PeerReplicas::Known(Vec::new());
         }

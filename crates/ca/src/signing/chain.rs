@@ -99,7 +99,7 @@ impl CertValidity {
 /// A file naming convention for CA material: Istio's, cert-manager's or Linkerd's.
 pub(crate) struct FileNames {
     pub(crate) certificate: &'static str,
-    key: &'static str,
+    pub(crate) key: &'static str,
     pub(crate) roots: &'static str,
     /// The file of the intermediates, unless they are in the certificate's file.
     pub(crate) chain: Option<&'static str>,

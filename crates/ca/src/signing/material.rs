@@ -7,6 +7,7 @@ use std::collections::BTreeMap;
 use std::path::{Path, PathBuf};
 use std::{fmt, fs, io};
 
+use cluster::k8s_openapi::ByteString;
 use cluster::k8s_openapi::api::core::v1::Secret;
 use cluster::kinds::{self, linkerd};
 use zeroize::Zeroizing;
@@ -160,6 +161,37 @@ impl CaMaterial {
             }
         }
         self
+    }
+
+    /// The signer of this CA with other roots, under Istio's file names.
+    pub(crate) fn with_roots(&self, roots: &str) -> Self {
+        let (own, istio) = (chain::FileNames::of(self), &chain::ISTIO);
+        let file = |name| self.file(name).unwrap_or_default().to_vec();
+        let files = [
+            (Some(istio.certificate), file(own.certificate)),
+            (Some(istio.key), file(own.key)),
+            (istio.chain, file(own.chain.unwrap_or(own.certificate))),
+            (Some(istio.roots), roots.into()),
+        ];
+        let files = files.into_iter();
+        let files =
+            files.filter_map(|(name, bytes)| Some((name?.to_owned(), Zeroizing::new(bytes))));
+        Self {
+            files: files.collect(),
+            ..self.clone()
+        }
+    }
+
+    /// The reverse of [`Self::from_secret`].
+    pub fn to_secret(&self, name: &str) -> Secret {
+        let files = self.files.iter();
+        let data = files.map(|(name, bytes)| (name.clone(), ByteString(bytes.to_vec())));
+        let mut secret = Secret {
+            data: Some(data.collect()),
+            ..Secret::default()
+        };
+        secret.metadata.name = Some(name.to_owned());
+        secret
     }
 
     pub(crate) fn file(&self, name: &str) -> Option<&[u8]> {

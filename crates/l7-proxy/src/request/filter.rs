@@ -30,7 +30,7 @@ use self::ext_authz::ExtAuthzFilter;
 use self::jwt::JwtFilter;
 use self::plugin::PluginFilter;
 use self::rate_limit::RateLimitFilter;
-pub(super) use self::rate_limit::ask_rate_limit_server;
+pub(super) use self::rate_limit::{apply_replaced_limit, ask_rate_limit_server};
 use super::RequestContext;
 use super::reply::LocalReply;
 use super::uri::NormalizedUri;

@@ -80,6 +80,7 @@ fn policy(mesh: EgressMode, namespace: EgressMode) -> EgressPolicy {
         mesh,
         namespace,
         entry_namespaces: vec!["operator".to_owned()],
+        registry_only: false,
     }
 }
 
@@ -268,4 +269,53 @@ fn a_name_is_listed_only_by_an_entry_that_can_allow_it() {
     ] {
         assert_eq!(is_listed_name(&store, &client, name), expected, "{name}");
     }
+}
+
+#[test]
+fn under_registry_only_every_visible_entry_counts() {
+    let registry_only = EgressPolicy {
+        registry_only: true,
+        ..policy(Allow, Allow)
+    };
+    let public = entry("tenant", "api.example.com");
+    let private = Service {
+        visibility: Visibility::Namespace,
+        ..public.clone()
+    };
+    let mode = |services: Vec<Service>, policy| {
+        violation(&store_of(services), policy, plain(HOST, HOST)).map(|it| it.mode)
+    };
+
+    assert_eq!(mode(vec![], &registry_only), Some(Deny));
+    assert_eq!(mode(vec![private], &registry_only), Some(Deny));
+    assert_eq!(mode(vec![public.clone()], &registry_only), None);
+
+    let stricter = EgressPolicy {
+        mesh: Deny,
+        ..registry_only.clone()
+    };
+    assert_eq!(mode(vec![public], &stricter), Some(Deny));
+}
+
+#[test]
+fn a_host_without_an_address_of_its_own_requires_tls_by_its_name() {
+    let required = crate::service::RequiredTls {
+        namespace: String::new(),
+        ports: vec![443],
+        rule: "shop/tls".into(),
+    };
+    let wildcard = Service {
+        required_tls: [required].into(),
+        ..entry("shop", "*.example.com")
+    };
+    let store = store_of([wildcard, entry("shop", "plain.example.com")]);
+    let client = workload("c//Pod/shop/client", "10.0.0.1");
+    let rule = |name: &str| {
+        let missing = plain(HOST, HOST).missing_tls(&store, &client, || Some(name.to_owned()));
+        missing.map(|missing| missing.rule)
+    };
+
+    assert_eq!(rule("api.example.com").as_deref(), Some("shop/tls"));
+    assert_eq!(rule("plain.example.com"), None);
+    assert_eq!(rule("example.org"), None);
 }

@@ -8,8 +8,8 @@ use super::{ConvertError, FieldError, gateway, ip, parse_enum, ports, required};
 use crate::address::{NetworkAddress, NetworkCidr};
 use crate::cluster_waypoints::{ClusterWaypoints, RemoteWaypoint};
 use crate::service::{
-    HealthPolicy, IpFamilies, LoadBalancer, Mode, Scope, Service, ServiceEntryInfo, Visibility,
-    WeightedWaypoint,
+    HealthPolicy, IpFamilies, LoadBalancer, Mode, RequiredTls, Scope, Service, ServiceEntryInfo,
+    Visibility, WeightedWaypoint,
 };
 
 pub(crate) fn service(wire: wire::Service) -> Result<Service, ConvertError> {
@@ -49,6 +49,15 @@ fn convert(wire: wire::Service) -> Result<Service, FieldError> {
             .iter()
             .map(|bytes| ip("withdrawn_addresses", bytes))
             .collect::<Result<_, _>>()?,
+        required_tls: wire
+            .required_tls
+            .into_iter()
+            .map(|wire| RequiredTls {
+                namespace: wire.namespace,
+                ports: wire.ports,
+                rule: wire.rule,
+            })
+            .collect(),
         member_of: Some(wire.member_of)
             .filter(|host| !host.is_empty())
             .map(Into::into),

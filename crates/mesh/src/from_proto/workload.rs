@@ -79,6 +79,7 @@ fn convert(wire: wire::Workload, uid: &Arc<str>) -> Result<Workload, FieldError>
                 .transpose()
                 .map_err(|error| error.within("exclusions"))?,
             egress: wire.egress.map(|wire| Box::new(egress_policy(*wire))),
+            service_ranges: ranges("service_ranges", &wire.service_ranges)?.into(),
             udp_services: wire
                 .udp_services
                 .into_iter()
@@ -144,6 +145,7 @@ fn egress_policy(wire: wire::Egress) -> EgressPolicy {
         mesh: mode(wire.mesh),
         namespace: mode(wire.namespace),
         entry_namespaces: wire.entry_namespaces,
+        registry_only: wire.registry_only,
     }
 }
 
@@ -240,15 +242,12 @@ fn linkerd(wire: wire::Linkerd) -> Result<Linkerd, FieldError> {
     })
 }
 
+fn ranges(field: &str, texts: &[String]) -> Result<Vec<ipnet::IpNet>, FieldError> {
+    let parsed: Result<_, _> = texts.iter().map(|text| text.parse()).collect();
+    parsed.map_err(|_| FieldError::new(field.to_owned(), "has an invalid CIDR"))
+}
+
 fn exclusions(wire: wire::Exclusions) -> Result<crate::workload::Exclusions, FieldError> {
-    let ranges = |field: &str, texts: &[String]| {
-        let parsed = texts.iter().map(|text| text.parse());
-        parsed
-            .collect::<Result<Vec<_>, _>>()
-            .map_err(|_: ipnet::AddrParseError| {
-                FieldError::new(field.to_owned(), "has an invalid CIDR")
-            })
-    };
     Ok(crate::workload::Exclusions {
         inbound_ports: port_ranges("inbound_ports", &wire.inbound_ports)?,
         outbound_ports: port_ranges("outbound_ports", &wire.outbound_ports)?,

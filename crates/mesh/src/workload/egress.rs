@@ -22,4 +22,7 @@ pub struct EgressPolicy {
     /// That of the pod's namespace, whose own objects count for it too.
     pub namespace: EgressMode,
     pub entry_namespaces: Vec<String>,
+    /// MeshConfig's `REGISTRY_ONLY`. It denies, and every object that the pod can see counts for it.
+    #[serde(skip_serializing_if = "std::ops::Not::not")]
+    pub registry_only: bool,
 }

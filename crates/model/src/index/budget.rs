@@ -294,6 +294,8 @@ pub(crate) struct Budgets {
     demands: Demands,
     /// The budget of each account, while their sum requires a lower one than configured.
     lowered: Option<usize>,
+    /// What the control plane has taken of the total for other things.
+    held: usize,
 }
 
 /// What a derivation reads that mentions the budget.
@@ -347,11 +349,20 @@ impl Budgets {
         self.fit_into_total(consent, work);
     }
 
+    /// Returns whether that changes the budget of the accounts.
+    pub(crate) fn set_held(&mut self, bytes: usize, consent: &Consent, work: &mut Work) -> bool {
+        let before = self.lowered;
+        self.held = bytes;
+        self.fit_into_total(consent, work);
+        self.lowered != before
+    }
+
     fn fit_into_total(&mut self, consent: &Consent, work: &mut Work) {
         let before = self.current(consent);
-        let budget = self
-            .demands
-            .budget(consent.namespace_budget, consent.total_budget);
+        let budget = self.demands.budget(
+            consent.namespace_budget,
+            consent.total_budget.saturating_sub(self.held),
+        );
         if budget == before {
             return;
         }

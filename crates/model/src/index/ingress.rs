@@ -12,6 +12,7 @@ mod findings;
 pub(crate) mod gateway;
 mod gateway_policy;
 mod held_hosts;
+pub(super) mod host_ages;
 mod host_owners;
 mod istio_gateway;
 mod istio_listeners;
@@ -41,6 +42,7 @@ area! {
         gateways: gateway::IngressGateways,
         istio_gateways: istio_gateway::IstioGateways,
         kubernetes: kubernetes::Ingresses,
+        host_ages: host_ages::HostAges,
         gateway_policies: gateway_policy::GatewayPolicies,
         workloads: workload::GatewayWorkloads,
         secrets: references::Secrets,

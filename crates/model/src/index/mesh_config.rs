@@ -14,7 +14,6 @@ use crate::index::statuses::Origin;
 use crate::input::istio::mesh_config::defaults::MeshDefaults;
 use crate::input::istio::mesh_config::service_scope::ServiceScope;
 use crate::input::istio::mesh_config::{self, MeshConfig, field};
-use crate::installation::EgressMode;
 use crate::object::{NamespacedName, Problem};
 
 /// The ConfigMaps that may hold the mesh configuration, and the one that does.
@@ -277,13 +276,6 @@ fn inactive_keys(state: &State) -> Vec<Problem> {
             "caCertificates",
             "has no effect unless ISTIO_MULTIROOT_MESH is true, as in Istio",
         );
-    }
-
-    if current.is_registry_only && startup.installation.egress.mode != EgressMode::Deny {
-        let reason = "REGISTRY_ONLY only audits. To enforce it, set the chart's egress.mode=deny, and list the namespaces whose \
-                      ServiceEntries count in egress.serviceEntryNamespaces; or label namespaces culvert.io/egress=deny";
-        let problem = Problem::new(field("outboundTrafficPolicy"), reason);
-        problems.push(problem.of_kind(kinds::ProblemKind::NoEffect));
     }
     problems
 }

@@ -14,6 +14,7 @@ mod opt_in_labels;
 pub(crate) mod pod;
 pub(crate) mod service;
 pub(crate) mod service_entry;
+mod service_ranges;
 mod size;
 pub(crate) mod slice;
 mod udp_endpoints;
@@ -28,6 +29,7 @@ area! {
         nodes: namespace::Nodes,
         pods: pod::Pods,
         services: service::Services,
+        service_ranges: service_ranges::ServiceRanges,
         slices: slice::Slices,
         entries: service_entry::ServiceEntries,
         workload_entries: workload_entry::WorkloadEntries,

@@ -1,8 +1,9 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Guards: authentication and access restrictions that are written for another proxy, and that Culvert cannot run.
 //!
-//! Ignoring one would make a site public, so what it guards is closed until its object has [`IGNORE_GUARD`]. A setting that may
-//! or may not be a guard, such as a script, closes nothing and is an error. This module has the messages for both.
+//! Ignoring one would make a site public, so what it guards is closed until its object has [`IGNORE_GUARD`]. Code that Culvert
+//! cannot read is a guard too. A restriction that no gateway or waypoint would have applied to all requests closes nothing, and is an error.
+//! This module has the messages for both.
 
 use kinds::{Document, ObjectKey, ObjectMeta};
 
@@ -17,6 +18,7 @@ pub(crate) const USE_OAUTH2_PROXY: &str =
 pub(crate) const USE_JWT: &str = "a RequestAuthentication with an AuthorizationPolicy";
 pub(crate) const USE_ADDRESS_LIST: &str =
     "an AuthorizationPolicy or a GatewayPolicy's clientAddresses";
+pub(crate) const USE_PLUGIN: &str = "a WasmPlugin or an AuthorizationPolicy";
 pub(crate) const USE_POLICY: &str =
     "an AuthorizationPolicy, a RequestAuthentication or a GatewayPolicy";
 

@@ -19,7 +19,7 @@ use prost::Message as _;
 use proto::{
     ADDRESS_TYPE_URL, AUTHORIZATION_TYPE_URL, CALLER_CLUSTERS_TYPE_URL, CLUSTERS_TYPE_URL,
     CONNECTION_LOGS_TYPE_URL, GATEWAY_ROUTE_TYPE_URL, GATEWAY_SECRET_TYPE_URL, GATEWAY_TYPE_URL,
-    PLUGIN_TYPE_URL, WAYPOINT_SERVICE_TYPE_URL, WAYPOINT_TYPE_URL,
+    PLUGIN_TYPE_URL, REVOCATION_LISTS_TYPE_URL, WAYPOINT_SERVICE_TYPE_URL, WAYPOINT_TYPE_URL,
 };
 use xxhash_rust::xxh64::xxh64;
 
@@ -50,6 +50,8 @@ pub enum ResourceType {
     Clusters,
     /// Replaces [`Self::Clusters`] for one calling namespace. Sent to [`proxies_of`] one namespace.
     CallerClusters,
+    /// The CA's revocation lists, for machines.
+    RevocationLists,
 }
 
 /// The recipient that stands for all waypoints and ingress gateways of a namespace.
@@ -59,7 +61,8 @@ pub fn proxies_of(namespace: &str) -> NamespacedName {
 
 impl ResourceType {
     /// All served types, each after those that it may reference.
-    pub const ALL: [Self; 11] = [
+    pub const ALL: [Self; 12] = [
+        Self::RevocationLists,
         Self::CallerClusters,
         Self::Clusters,
         Self::Authorization,
@@ -77,7 +80,11 @@ impl ResourceType {
     pub fn is_per_gateway(self) -> bool {
         !matches!(
             self,
-            Self::Address | Self::Authorization | Self::ConnectionLogs | Self::Clusters
+            Self::Address
+                | Self::Authorization
+                | Self::ConnectionLogs
+                | Self::Clusters
+                | Self::RevocationLists
         )
     }
 
@@ -99,6 +106,7 @@ impl ResourceType {
             Self::Plugin => PLUGIN_TYPE_URL,
             Self::Clusters => CLUSTERS_TYPE_URL,
             Self::CallerClusters => CALLER_CLUSTERS_TYPE_URL,
+            Self::RevocationLists => REVOCATION_LISTS_TYPE_URL,
         }
     }
 
@@ -116,6 +124,7 @@ impl ResourceType {
             Self::Plugin => "plugin",
             Self::Clusters => "clusters",
             Self::CallerClusters => "caller_clusters",
+            Self::RevocationLists => "revocation_lists",
         }
     }
 }

@@ -11,6 +11,7 @@ mod hosts;
 mod jwks;
 mod linkerd;
 mod listeners;
+mod outside_hosts;
 mod routes;
 mod shared_gateway;
 mod takeovers;
@@ -32,6 +33,12 @@ use model::{Mesh, VipRanges};
 use serde_json::Value;
 
 use crate::translate::with_key_pair;
+
+/// Lets every namespace's ServiceEntries redirect the calls of all others.
+const PUBLIC_ENTRIES: &str = "
+---
+{apiVersion: v1, kind: ConfigMap, metadata: {name: istio, namespace: istio-system}, data: {mesh: 'serviceEntryVisibility: {defaultVisibility: PUBLIC}'}}
+";
 
 /// An index with the resources that it has published.
 struct Cluster {
@@ -112,6 +119,10 @@ impl Cluster {
     /// With the default settings.
     fn of(text: &str) -> Self {
         Self::new(index_with(|_| {}), &manifests(text))
+    }
+
+    fn with_public_entries(text: &str) -> Self {
+        Self::of(&format!("{text}{PUBLIC_ENTRIES}"))
     }
 
     fn apply(&mut self, manifests: &[Value]) {

@@ -1,4 +1,4 @@
-# REGISTRY_ONLY audits every pod, and a namespace's label can deny.
+# REGISTRY_ONLY denies for every pod, and a namespace's label can be stricter. Each pod gets the ranges of Services.
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: istio, namespace: istio-system}
@@ -20,3 +20,8 @@ kind: Pod
 metadata: {name: ledger, namespace: bank, annotations: {ambient.istio.io/redirection: enabled}}
 spec: {containers: [{name: ledger}]}
 status: {phase: Running, podIP: 10.77.1.2}
+---
+apiVersion: networking.k8s.io/v1
+kind: ServiceCIDR
+metadata: {name: kubernetes}
+spec: {cidrs: [10.96.0.0/16, "fd96::/108"]}

@@ -125,3 +125,8 @@ apiVersion: gateway.networking.k8s.io/v1
 kind: TLSRoute
 metadata: {name: named, namespace: mesh}
 spec: {parentRefs: [{group: "", kind: Service, name: any}], hostnames: [a.example], rules: [{backendRefs: [{name: any, port: 443}]}]}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: istio, namespace: istio-system}
+data: {mesh: "serviceEntryVisibility: {defaultVisibility: PUBLIC}"}

@@ -3,10 +3,11 @@
 
 use super::cases::BenchCase;
 use super::load::LoadKind;
-use super::results::{AES_128, CULVERT, Contestant, DIRECT, HELD_SYNS, RELAY, Results, SHORTCUT};
+use super::results::{AES_128, CULVERT, Contestant, DIRECT, RELAY, Results, SHORTCUT, UNHELD_SYNS};
 use crate::comparison::Goal;
 
-/// The highest acceptable ratios for a case: to the relay pair, and to Istio's ztunnel.
+/// The highest acceptable ratios for a case: to the relay pair, and to Istio's ztunnel. Neither holds SYNs, so those for new
+/// connections are for pods that opt out.
 const TARGETS: [(&str, f64, f64); 5] = [
     ("http-16", 0.55, 0.42),
     ("http-64", 0.47, 0.38),
@@ -16,7 +17,7 @@ const TARGETS: [(&str, f64, f64); 5] = [
 ];
 
 /// The highest acceptable ratio of new connections with held SYNs to Istio's ztunnel, which holds none.
-const HELD_SYNS_TARGET: f64 = 0.75;
+const HELD_SYNS_TARGET: f64 = 0.7;
 
 fn target(case: &BenchCase, reference: &str) -> Option<f64> {
     let (_, relay, istio) = TARGETS.iter().find(|(id, ..)| *id == case.id)?;
@@ -33,19 +34,25 @@ pub(super) fn goals(results: &Results) -> Vec<Goal> {
             let Some(target) = target(case, name) else {
                 continue;
             };
+            let is_connect = case.kind == LoadKind::Connect;
+            let (own, variant) = if is_connect {
+                (UNHELD_SYNS, " without held SYNs")
+            } else {
+                (CULVERT, "")
+            };
             let description = format!(
-                "CPU time relative to {name}, at most {target:.2} ({})",
+                "CPU time{variant} relative to {name}, at most {target:.2} ({})",
                 case.title
             );
-            let ratio = results.ratio(case, CULVERT, name, |sample| sample.cpu);
+            let ratio = results.ratio(case, own, name, |sample| sample.cpu);
             goals.extend(Goal::check(description, ratio, |ratio| ratio <= target));
 
-            if name.starts_with("istio") {
+            if is_connect && name.starts_with("istio") {
                 let description = format!(
-                    "CPU time with held SYNs relative to {name}, at most {HELD_SYNS_TARGET} ({})",
+                    "CPU time relative to {name}, at most {HELD_SYNS_TARGET} ({})",
                     case.title
                 );
-                let ratio = results.ratio(case, HELD_SYNS, name, |sample| sample.cpu);
+                let ratio = results.ratio(case, CULVERT, name, |sample| sample.cpu);
                 goals.extend(Goal::check(description, ratio, |ratio| {
                     ratio <= HELD_SYNS_TARGET
                 }));
@@ -55,14 +62,14 @@ pub(super) fn goals(results: &Results) -> Vec<Goal> {
     goals
 }
 
-/// Renders the table, or nothing if no other proxy was measured. Bulk cases have a second row for AES-128-GCM, and new connections for held SYNs.
+/// Renders the table, or nothing if no other proxy was measured. Bulk cases have a second row for AES-128-GCM, and new connections one without held SYNs.
 pub(super) fn markdown(results: &Results) -> String {
     let names = results
         .contestants
         .iter()
         .map(|contestant| &*contestant.name);
     let references: Vec<_> = names
-        .filter(|name| ![DIRECT, CULVERT, SHORTCUT, HELD_SYNS, AES_128].contains(name))
+        .filter(|name| ![DIRECT, CULVERT, SHORTCUT, UNHELD_SYNS, AES_128].contains(name))
         .collect();
     let row = |case: &BenchCase, contestant: &str, suffix: &str| {
         let cells = references.iter().map(|reference| {
@@ -81,7 +88,7 @@ pub(super) fn markdown(results: &Results) -> String {
     let mut rows = String::new();
     for case in results.cases() {
         rows.extend(row(case, CULVERT, ""));
-        rows.extend(row(case, HELD_SYNS, ", with held SYNs"));
+        rows.extend(row(case, UNHELD_SYNS, ", without held SYNs"));
         if matches!(case.kind, LoadKind::BulkUp | LoadKind::BulkDown) {
             rows.extend(row(case, AES_128, ", with AES-128-GCM"));
         }

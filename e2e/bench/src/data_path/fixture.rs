@@ -4,7 +4,7 @@
 //!
 //! ```text
 //!  Culvert's lab       direct: pods outside the mesh      culvert: in it      shortcut: in it, SAME_NODE_SHORTCUT
-//!                      held: in it, with held SYNs
+//!                      unheld: in it, without held SYNs
 //!                      relay: pods that each run a plain relay
 //!                      envoy: pods that terminate their own tunnels with Envoy, if it is installed
 //!  each other lab      culvert: pods in the mesh, whose nodes run another ztunnel, or Culvert's with another setting
@@ -22,7 +22,7 @@ use super::cases::BenchCase;
 use super::envoy::EnvoySidecars;
 use super::load::{ECHO_PORT, LoadKind, LoadResult};
 use super::policies;
-use super::results::{AES_128, CULVERT, Contestant, DIRECT, HELD_SYNS, RELAY, SHORTCUT};
+use super::results::{AES_128, CULVERT, Contestant, DIRECT, RELAY, SHORTCUT, UNHELD_SYNS};
 use e2e::handle::{Lab, LabProcess, StartOptions, eventually, proxy_of};
 use e2e::host::environment::Environment;
 use e2e::topology::{Layout, Node};
@@ -31,8 +31,8 @@ use e2e::workloads::traffic::Outcome;
 /// The mesh manifests, to which [`mesh_manifests`] adds the benchmark's proxy settings.
 const MESH: &str = include_str!("../../../manifests/mesh.yaml");
 /// The namespaces of Culvert's lab. Other labs have only the first.
-const NAMESPACES: [&str; 6] = ["culvert", "shortcut", "held", "direct", "relay", "envoy"];
-const MESH_NAMESPACES: [&str; 3] = ["culvert", "shortcut", "held"];
+const NAMESPACES: [&str; 6] = ["culvert", "shortcut", "unheld", "direct", "relay", "envoy"];
+const MESH_NAMESPACES: [&str; 3] = ["culvert", "shortcut", "unheld"];
 
 /// Culvert's ztunnel with one setting changed.
 pub(super) struct Variant {
@@ -236,7 +236,11 @@ impl Runner {
             },
             Self {
                 scope: Scope::NewConnections,
-                ..new(HELD_SYNS, "Culvert with held SYNs at both ends", "held")?
+                ..new(
+                    UNHELD_SYNS,
+                    "Culvert without held SYNs at either end",
+                    "unheld",
+                )?
             },
         ];
         if let Some(binary) = envoy {
@@ -332,12 +336,13 @@ impl Runner {
             policies::require_enforced(lab, self.namespace)
                 .with_context(|| format!("the policies of {}", self.contestant.name))?;
         }
-        if self.contestant.name == HELD_SYNS {
+        if [CULVERT, UNHELD_SYNS].contains(&self.contestant.name.as_ref()) {
             let closed = lab.v4("direct/client", ECHO_PORT)?.to_string();
-            let report = lab.traffic("held/client", &["get", &closed, "/"])?;
+            let client = format!("{}/client", self.namespace);
+            let report = lab.traffic(&client, &["get", &closed, "/"])?;
             ensure!(
-                report.outcome == Outcome::Refused,
-                "SYNs are not held: {report:?}"
+                (report.outcome == Outcome::Refused) == (self.contestant.name == CULVERT),
+                "only the SYNs of {CULVERT} must be held: {report:?}"
             );
         }
         if self.contestant.name != SHORTCUT {
@@ -480,7 +485,7 @@ pub(super) fn pod_manifests(namespaces: &[&str]) -> String {
         let mut label = "";
         if MESH_NAMESPACES.contains(namespace) {
             label = match *namespace {
-                "held" => "istio.io/dataplane-mode: ambient, culvert.io/hold-syn: enabled",
+                "unheld" => "istio.io/dataplane-mode: ambient, culvert.io/hold-syn: disabled",
                 _ => "istio.io/dataplane-mode: ambient",
             };
             text.push_str(&policies::manifests(namespace));

@@ -122,13 +122,9 @@ impl FilledNode {
         };
         let ipam = IpamOptions {
             mode: Some(IpamMode::MultiPool),
-            agent_args: vec!["--mesh-enforces-network-policy=true".to_owned()],
             ..IpamOptions::default()
         };
         let lab = Lab::start_with_ipam(environment, &start, &ipam)?;
-        if other.is_none() {
-            lab.enforce_network_policy()?;
-        }
 
         let mut node = Self {
             title: format!("{proxy}, {pods} pods"),

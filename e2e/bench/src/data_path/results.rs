@@ -12,7 +12,7 @@ pub(crate) const DIRECT: &str = "direct";
 pub(super) const RELAY: &str = "relay";
 pub(super) const CULVERT: &str = "culvert";
 pub(super) const SHORTCUT: &str = "culvert-shortcut";
-pub(super) const HELD_SYNS: &str = "culvert-held-syns";
+pub(super) const UNHELD_SYNS: &str = "culvert-unheld-syns";
 pub(super) const AES_128: &str = "culvert-aes128";
 
 #[derive(Debug, Clone, PartialEq, Serialize, Deserialize)]

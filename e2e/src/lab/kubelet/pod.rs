@@ -295,7 +295,6 @@ impl PodRunner {
             ("LAB_CLUSTER_ID", state.cluster().id().to_owned()),
             ("LAB_NETWORK", self.shared.network.to_owned()),
             ("LAB_HBONE_ENGINE", self.shared.hbone_engine.clone()),
-            ("LAB_HOLD_SYN", self.shared.hold_syn.clone()),
         ]
         .into_iter()
         .map(|(name, value)| (name.to_owned(), value))

@@ -56,8 +56,10 @@ impl CiliumView {
             .with_fields("metadata.name=kubernetes".to_owned());
         Self {
             node: node.to_owned(),
-            objects: api.watch(WatchSpec::all(&CILIUM_NETWORK_POLICIES)),
-            groups: api.watch(WatchSpec::all(&CIDR_GROUPS)),
+            objects: api
+                .watch(WatchSpec::all(&CILIUM_NETWORK_POLICIES))
+                .optional(),
+            groups: api.watch(WatchSpec::all(&CIDR_GROUPS)).optional(),
             nodes: api.watch(WatchSpec::all(&CILIUM_NODES)),
             api_servers: api.watch(api_servers),
             policies: Vec::new(),

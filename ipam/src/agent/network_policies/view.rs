@@ -7,7 +7,6 @@ use std::sync::Arc;
 
 use cluster::kinds;
 use cluster::kinds::network_policies::cilium::SERVICE_ACCOUNT_LABEL;
-use futures_util::future::OptionFuture;
 use ipam_core::node::Allocation;
 use ipam_core::resource::{Metadata, Namespace};
 use network_policy::{Labels, NAMESPACE_NAME_LABEL, NamedPort, Pod, Policy, Protocol};
@@ -23,7 +22,7 @@ use crate::datapath::veth;
 pub(super) struct ClusterView {
     api: Api,
     policies: Store<ParsedPolicy>,
-    cilium: Option<CiliumView>,
+    cilium: CiliumView,
     namespaces: Store<Namespace>,
     /// Those of this node, until one of them is isolated.
     pods: Store<WatchedPod>,
@@ -34,9 +33,9 @@ pub(super) struct ClusterView {
 }
 
 impl ClusterView {
-    pub(super) fn watch(api: &Api, node: &str, cilium: Option<CiliumView>) -> Self {
+    pub(super) fn watch(api: &Api, node: &str) -> Self {
         Self {
-            cilium,
+            cilium: CiliumView::watch(api, node),
             api: api.clone(),
             policies: api.watch(WatchSpec::all(&NETWORK_POLICIES)),
             namespaces: api.watch(WatchSpec::metadata(&NAMESPACES)),
@@ -62,7 +61,7 @@ impl ClusterView {
         self.policies.is_listed()
             && self.namespaces.is_listed()
             && self.pods.is_listed()
-            && self.cilium.as_ref().is_none_or(CiliumView::is_listed)
+            && self.cilium.is_listed()
     }
 
     /// Waits for a change that may alter a rule. Cancel-safe.
@@ -72,7 +71,7 @@ impl ClusterView {
             has_changed = !self.is_listed();
             let keys = tokio::select! {
                 _ = self.policies.changed() => return,
-                Some(()) = OptionFuture::from(self.cilium.as_mut().map(CiliumView::changed)) => return,
+                () = self.cilium.changed() => return,
                 keys = self.pods.changed() => keys,
                 names = self.namespaces.changed() => {
                     names.iter().for_each(|name| self.copy_labels(name));
@@ -122,7 +121,7 @@ impl ClusterView {
 
     /// The problems of Cilium's policies.
     pub(super) fn untranslated(&self) -> Vec<String> {
-        let problems = self.cilium.iter().flat_map(|cilium| &cilium.problems);
+        let problems = self.cilium.problems.iter();
         problems.cloned().collect()
     }
 
@@ -136,9 +135,7 @@ impl ClusterView {
                 .push(Arc::clone(&parsed.policy));
         }
 
-        if let Some(cilium) = &self.cilium {
-            cilium.add_to(&mut cluster);
-        }
+        self.cilium.add_to(&mut cluster);
 
         // An old pod's status may still have the address that a newer pod has been given.
         let mut oldest_first = Vec::from_iter(self.joined.values());

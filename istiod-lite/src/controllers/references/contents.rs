@@ -14,6 +14,7 @@ use model::input::gateway_api::backend_tls;
 use serde_json::Value;
 
 use super::{MAX_OBJECTS_PER_NAMESPACE, Wanted};
+use crate::held_bytes::{HeldBytes, Holder, NO_ROOM};
 use crate::inputs::{Input, UnknownInputs};
 
 /// The size of the keys and certificates that are kept of the objects in one namespace.
@@ -95,11 +96,14 @@ impl Updates {
     }
 }
 
-#[derive(Debug, Default)]
+#[derive(Debug)]
 pub(super) struct Contents {
     objects: BTreeMap<ObjectKey, KnownObject>,
     /// The bytes that are kept, by the namespace of the objects.
     bytes: BTreeMap<Option<String>, usize>,
+    /// Their sum.
+    total: usize,
+    held: Arc<HeldBytes>,
     updates: Updates,
     unknown: Arc<UnknownInputs>,
 }
@@ -125,10 +129,14 @@ enum ReadState {
 }
 
 impl Contents {
-    pub(super) fn new(unknown: Arc<UnknownInputs>) -> Self {
+    pub(super) fn new(unknown: Arc<UnknownInputs>, held: Arc<HeldBytes>) -> Self {
         Self {
+            objects: BTreeMap::new(),
+            bytes: BTreeMap::new(),
+            total: 0,
+            held,
+            updates: Updates::default(),
             unknown,
-            ..Self::default()
         }
     }
 
@@ -203,18 +211,22 @@ impl Contents {
         }
 
         let content = Content::parse(object.kind, json);
-        let of_others = self
+        let own = self
             .bytes
             .get(&object.namespace)
             .copied()
-            .unwrap_or_default()
-            - known.bytes;
-        if of_others + content.bytes() <= MAX_BYTES_PER_NAMESPACE {
-            self.set(&object, state, content);
-        } else if known.state != ReadState::TooLarge {
-            let reason = format!(
+            .unwrap_or_default();
+        let growth = content.bytes().saturating_sub(known.bytes);
+        let reason = if own + growth > MAX_BYTES_PER_NAMESPACE {
+            format!(
                 "the referenced Secrets and ConfigMaps of its namespace have more than {MAX_BYTES_PER_NAMESPACE} bytes"
-            );
+            )
+        } else if growth > self.held.room(own) {
+            NO_ROOM.to_owned()
+        } else {
+            return self.set(&object, state, content);
+        };
+        if known.state != ReadState::TooLarge {
             self.set(&object, ReadState::TooLarge, Content::Refused(reason));
         }
     }
@@ -238,6 +250,8 @@ impl Contents {
         let released = mem::replace(&mut known.bytes, content.bytes());
         known.state = state;
 
+        self.total = self.total - released + known.bytes;
+        self.held.set(Holder::References, self.total);
         let total = self.bytes.entry(object.namespace.clone()).or_default();
         *total = *total - released + known.bytes;
         if *total == 0 {

@@ -129,7 +129,7 @@ fn objects_over_the_limit_are_refused_once() {
     let wanted = Wanted::within_limits([secrets("many", limit + 1), secrets("shop", 1)].into());
     assert_eq!(wanted.objects().len(), limit + 1);
 
-    let mut contents = Contents::default();
+    let mut contents = Contents::new(Arc::default(), Arc::default());
     contents.set_wanted(&wanted);
     assert_eq!(take_refused(&mut contents), [secret("many", limit)]);
     contents.set_wanted(&wanted);
@@ -149,7 +149,7 @@ fn a_tenant_that_names_a_gateways_secrets_displaces_none_of_its_owner() {
 fn an_object_over_the_budget_is_refused_until_there_is_room() {
     let fitting = MAX_BYTES_PER_NAMESPACE >> 20;
     let mut referenced = ByNamespace::from([secrets("many", fitting + 1), secrets("shop", 1)]);
-    let mut contents = Contents::default();
+    let mut contents = Contents::new(Arc::default(), Arc::default());
     contents.set_wanted(&Wanted::within_limits(referenced.clone()));
     for object in referenced.values().flatten() {
         record_large(&mut contents, object.clone());

@@ -8,7 +8,7 @@ use super::*;
 const BUDGET: usize = 10;
 
 fn catalog() -> Catalog {
-    Catalog::new(BUDGET, Arc::default())
+    Catalog::new(BUDGET, Arc::default(), Arc::default())
 }
 
 fn plugin(namespace: &str, name: &str, url: &str) -> wire::Plugin {

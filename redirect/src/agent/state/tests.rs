@@ -54,7 +54,6 @@ fn state(sandboxes: &[Sandbox]) -> AgentState {
         enrolment: EnrolmentSettings::default(),
         families: Families::Dual,
         dns: Dns::Untouched,
-        syns: Syns::Passed,
         exclusion_namespaces: Vec::new(),
         denies_egress: false,
         probe_sources: ProbeSources::default(),

@@ -103,6 +103,9 @@ struct PathTracer<'a> {
 impl PathTracer<'_> {
     /// Appends the hops. On an error, `hops` has those that the connection passes first.
     fn trace(&self, addressed: Option<&Arc<Service>>, hops: &mut Vec<Hop>) -> Result<(), Refusal> {
+        if let Some(missing) = egress::missing_tls(self) {
+            return Err(Refusal::new(Code::NoWaypoint, missing));
+        }
         if let Some(denial) = egress::violation(self).filter(|it| it.mode == EgressMode::Deny) {
             return Err(Refusal::new(Code::EgressDenied, denial));
         }

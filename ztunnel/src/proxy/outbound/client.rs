@@ -64,10 +64,13 @@ impl ClientSocket {
     ) -> impl Future<Output = ()> + use<> {
         let reply = Reply::from_failure(failure);
         let verdict = verdict_for(failure);
+        // The server's handshake was complete if it has sent a reset and no refusal.
+        let is_denial = reply == Reply::NotAllowed
+            || matches!(failure, Failure::Connect { error, .. } if error.kind() == io::ErrorKind::ConnectionReset);
         async move {
             match self {
                 Self::Captured(socket) => reset(socket),
-                Self::Held(syn) if reply == Reply::NotAllowed => Box::pin(deny(syn, worker)).await,
+                Self::Held(syn) if is_denial => Box::pin(deny(syn, worker)).await,
                 Self::Held(syn) => syn.refuse(verdict),
                 Self::Socks5(socket) => reply_and_close(socket, &reply.bytes()).await,
             }

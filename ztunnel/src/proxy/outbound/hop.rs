@@ -72,6 +72,12 @@ pub(super) struct RejectedRoute {
     pub(super) service: Option<Arc<Service>>,
 }
 
+impl RejectedRoute {
+    pub(super) fn is_unannounced(&self) -> bool {
+        matches!(self.reason, RouteError::UnknownService(_))
+    }
+}
+
 /// The upstream side of a connection.
 pub(crate) enum Upstream {
     Plain(TcpStream),

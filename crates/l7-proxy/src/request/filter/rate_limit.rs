@@ -64,6 +64,17 @@ fn apply_status(
     Err(LocalReply::rate_limited(&failure, status))
 }
 
+/// Counts the request of a consumer's route against the limit of a rule that this route has replaced.
+pub(in crate::request) async fn apply_replaced_limit(
+    ctx: &mut RequestContext<'_>,
+    policies: &EffectivePolicies,
+    rule: &Rule,
+    headers: &HeaderMap,
+) -> Result<(), LocalReply> {
+    RateLimitFilter.on_route(ctx, rule, headers)?;
+    ask_rate_limit_server(ctx, policies, rule, headers).await
+}
+
 /// Counts a request that this process has allowed at the server that its limit names.
 pub(in crate::request) async fn ask_rate_limit_server(
     ctx: &mut RequestContext<'_>,

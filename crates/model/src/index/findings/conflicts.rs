@@ -8,8 +8,10 @@ use kinds::Kind;
 use super::{Findings, add_finding};
 use crate::finding::Code;
 use crate::index::state::State;
+use crate::index::workloads::hosts::{is_withheld, shared_claimants};
 use crate::input::istio::target_refs::valid_keys;
 use crate::input::istio::telemetry::TelemetryScope;
+use crate::input::route::Host;
 use crate::object::{NamespacedName, Problem};
 
 pub(super) fn check(state: &State, findings: &mut Findings) {
@@ -90,10 +92,30 @@ fn check_shadowed_entries(state: &State, findings: &mut Findings) {
     // No namespace has this name, so it stands for all that have no entry.
     const OTHERS: &str = "";
 
-    let entries = state.workloads.entries.objects().iter();
-    for (name, entry) in entries.filter(|(_, entry)| entry.is_exported_to(OTHERS)) {
+    for (name, entry) in state.workloads.entries.objects().iter() {
+        let mut exports = entry.export_to.iter().flatten();
+        let is_shared = entry.export_to.is_none() || exports.any(|it| **it != *name.namespace);
+        let is_withheld = |host: &&Host| is_withheld(state, name, entry, host);
+        if let Some(host) = entry.hosts.iter().find(is_withheld).filter(|_| is_shared) {
+            let reason = format!(
+                "only clients in {} get this entry, because it would lead other namespaces' calls for {host} elsewhere",
+                name.namespace
+            );
+            let problem = Problem::new("spec.exportTo", reason);
+            add_finding(
+                findings,
+                Code::NotShared,
+                name.key(Kind::ServiceEntry),
+                problem,
+            );
+            continue;
+        }
+        if !entry.is_exported_to(OTHERS) {
+            continue;
+        }
+
         for host in &entry.hosts {
-            let mut claimants = state.workloads.entries.claimants(host);
+            let mut claimants = shared_claimants(state, host);
             if let Some((oldest, _)) = claimants.find(|(_, entry)| entry.is_exported_to(OTHERS))
                 && oldest.namespace != name.namespace
             {

@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! An object that gets what another namespace has declared: a host, an address, or the calls to an extension provider.
+//! An object that gets what another namespace has declared: an address, or the calls to an extension provider.
 //!
 //! An edit to an older object is enough for that, so both objects get a finding. What the operator's namespaces take is
 //! not reported.
@@ -13,11 +13,8 @@ use super::{Findings, add_finding};
 use crate::finding::Code;
 use crate::index::state::State;
 use crate::index::workloads::addresses::{Claimant, single_ip, stronger_claim};
-use crate::index::workloads::binding::parent_service;
-use crate::index::workloads::hosts::{host_visibility, provider_namespace, service_of_host};
-use crate::input::istio::mesh_config::{self, Visibility};
-use crate::input::istio::service_entry::ServiceEntry;
-use crate::input::route::ParentKey;
+use crate::index::workloads::hosts::provider_namespace;
+use crate::input::istio::mesh_config;
 use crate::object::{NamespacedName, Problem};
 
 /// An object, and its field that makes a claim.
@@ -57,72 +54,12 @@ impl<T: Display> Takeover<T> {
 }
 
 pub(super) fn check(state: &State, findings: &mut Findings) {
-    check_hosts(state, findings);
     check_addresses(state, findings);
     check_providers(state, findings);
 }
 
 fn is_tenant(state: &State, name: &NamespacedName) -> bool {
     !state.settings.consent().is_operator(&name.namespace)
-}
-
-/// Clients outside both namespaces get the oldest entry that is exported to them.
-fn check_hosts(state: &State, findings: &mut Findings) {
-    let entries = &state.workloads.entries;
-
-    // Entries that only name an outside host lead to the same place, and many teams have such.
-    let redirects = |name: &NamespacedName, entry: &ServiceEntry| {
-        let binding = parent_service(state, &ParentKey::ServiceEntry(name.clone()));
-        !entry.endpoints.is_empty()
-            || !entry.selector.is_empty()
-            || binding.is_some_and(|(_, binding)| binding.gateways().next().is_some())
-    };
-
-    for (name, entry) in entries.objects().iter() {
-        for host in &entry.hosts {
-            let is_shared = |name: &NamespacedName| {
-                host_visibility(state, &name.namespace, host) == Visibility::Public
-            };
-            if !is_shared(name) || service_of_host(state, host).is_some() {
-                continue;
-            }
-
-            let mut older = entries
-                .claimants(host)
-                .take_while(|(other, _)| *other != name);
-            let winner = older.find(|(other, theirs)| {
-                is_shared(other) && share_clients((name, entry), (other, theirs))
-            });
-            if let Some((other, theirs)) = winner
-                && other.namespace != name.namespace
-                && is_tenant(state, other)
-                && (redirects(name, entry) || redirects(other, theirs))
-            {
-                let takeover = Takeover {
-                    what: format_args!("the host {host}, for the clients of other namespaces,"),
-                    winner: Party::new(other, Kind::ServiceEntry, "spec.hosts"),
-                    loser: Party::new(name, Kind::ServiceEntry, "spec.hosts"),
-                };
-                takeover.report(findings);
-            }
-        }
-    }
-}
-
-/// Whether both entries are exported to some third namespace.
-fn share_clients(
-    (name, entry): (&NamespacedName, &ServiceEntry),
-    (other, theirs): (&NamespacedName, &ServiceEntry),
-) -> bool {
-    let Some(listed) = entry.export_to.as_ref().or(theirs.export_to.as_ref()) else {
-        return true;
-    };
-    listed.iter().any(|client| {
-        **client != *name.namespace
-            && **client != *other.namespace
-            && entry.is_exported_to(client)
-            && theirs.is_exported_to(client)
-    })
 }
 
 fn check_addresses(state: &State, findings: &mut Findings) {

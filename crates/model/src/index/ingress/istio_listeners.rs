@@ -23,7 +23,7 @@ use crate::input::held_host::HeldHost;
 use crate::input::istio::gateway::{IstioGateway, Server};
 use crate::input::kubernetes::pod::Pod;
 use crate::input::kubernetes::service::TargetPort;
-use crate::input::route::matching_names;
+use crate::input::route::{Host, matching_names};
 use crate::object::NamespacedName;
 
 /// The admin, metrics and readiness ports.
@@ -169,6 +169,8 @@ pub(crate) struct Planner<'a> {
     grpc_web: HashMap<u16, bool>,
     /// The position of each listener, and the Istio Gateway that has it first.
     by_host: HashMap<(u16, &'a str), (usize, &'a NamespacedName)>,
+    /// The tenant's object that has named each exact host first, with the time since which it does.
+    first_named: HashMap<&'a str, (i64, Source<'a>)>,
     sites: OlderSites<'a>,
     plan: Listeners,
 }
@@ -199,9 +201,46 @@ impl<'a> Planner<'a> {
             protocols: HashMap::new(),
             grpc_web: HashMap::new(),
             by_host: HashMap::new(),
+            first_named: HashMap::new(),
             sites: OlderSites::new(state),
             plan: Listeners::default(),
         }
+    }
+
+    /// Takes note of the hosts of a tenant's object, before any object is added.
+    pub(super) fn announce(
+        &mut self,
+        name: &'a NamespacedName,
+        created: i64,
+        hosts: impl Iterator<Item = &'a Host>,
+    ) {
+        for host in hosts.filter(|host| !host.is_empty() && !host.starts_with('*')) {
+            let since = (self.state.ingress.host_ages).since(host, &name.namespace, created);
+            let own = (since, Source { name, created });
+            let first = self.first_named.entry(host).or_insert(own);
+            if (since, created) < (first.0, first.1.created) {
+                *first = own;
+            }
+        }
+    }
+
+    /// The newer object of another tenant that had a host before an edit added it to `source`. Objects are added by age, so
+    /// `source` would take that host.
+    fn overtaken(&self, source: Source<'_>, host: &str) -> Option<&'a NamespacedName> {
+        let (since, first) = self.first_named.get(host)?;
+        let namespace = &source.name.namespace;
+        let is_overtaken = first.name.namespace != *namespace
+            && first.created >= source.created
+            && *since < (self.state.ingress.host_ages).since(host, namespace, source.created)
+            && !self.claimant(source.name).is_trusted;
+        is_overtaken.then_some(first.name)
+    }
+
+    /// `source` with the age with which it competes for a host.
+    fn aged<'s>(&self, source: Source<'s>, host: &str) -> Source<'s> {
+        let ages = &self.state.ingress.host_ages;
+        let created = ages.age(host, &source.name.namespace, source.created);
+        Source { created, ..source }
     }
 
     pub(crate) fn add(
@@ -322,7 +361,9 @@ impl<'a> Planner<'a> {
             port,
             hostname: hostname.to_owned(),
         };
-        if !self.plan.held_hosts.contains(&held) && self.displaced(source, port, hostname).is_none()
+        if !self.plan.held_hosts.contains(&held)
+            && self.overtaken(source, hostname).is_none()
+            && self.displaced(source, port, hostname).is_none()
         {
             self.plan.held_hosts.insert(held);
         }
@@ -385,6 +426,13 @@ impl<'a> Planner<'a> {
                 hostname: host.to_owned(),
                 ..listener.clone()
             };
+            if let Some(first) = self.overtaken(source, host) {
+                placed.errors.push(format!(
+                    "{first} had {host} before it was added to this Gateway"
+                ));
+                placed.lost_hosts.push(lost_to(first));
+                continue;
+            }
             if !host.is_empty()
                 && !host.starts_with('*')
                 && !self.by_host.contains_key(&(target_port, host))
@@ -519,6 +567,7 @@ impl<'a> Planner<'a> {
         if self.plan.messages[wider].hostname == host || self.claimant(source.name).is_trusted {
             return None;
         }
+        let source = self.aged(source, host);
         let site = self.sites.find_older(host, source, |site| {
             site.object.namespace != source.name.namespace && listener_for(site.host) == Some(wider)
         })?;
@@ -538,6 +587,10 @@ impl<'a> Planner<'a> {
     fn claim_hosts(&mut self, source: Source<'_>, object: &IstioGateway) {
         let claimant = self.claimant(source.name);
         for claim in &object.claims {
+            if self.overtaken(source, &claim.host).is_some() {
+                continue;
+            }
+            let aged = self.aged(source, &claim.host);
             let port = self.target_port(claim.port);
             let owners = &mut self.plan.owners;
             let is_first = !owners.is_claimed(port, &claim.host);
@@ -551,7 +604,7 @@ impl<'a> Planner<'a> {
             if !claimant.is_trusted {
                 for site in self
                     .sites
-                    .older(&claim.host, source)
+                    .older(&claim.host, aged)
                     .filter(|site| site.rules.is_some())
                 {
                     owners.claim(port, &claim.host, &claimant, Some(&site.object.namespace));

@@ -277,6 +277,16 @@ fn server_routes(state: &State, binding: &Binding<'_>, route: &Route) -> Vec<wir
     let name = id.name.name.to_string();
     let backends =
         |rule: &VirtualL4Rule| resolver.tcp_backends(rule.invalid.clone(), &rule.backends);
+
+    // One route has one age, and a host that an edit has added may have a later one.
+    let age = |host: &str| (state.ingress.host_ages).age(host, &id.name.namespace, route.created);
+    let mut ages = BTreeSet::from([route.created]);
+    ages.extend(rules.gateway_hosts.iter().map(|host| age(host)));
+    let has_age = |host: &str, created: i64| {
+        let is_own = || rules.gateway_hosts.iter().any(|own| **own == *host);
+        ages.len() == 1 || created == if is_own() { age(host) } else { route.created }
+    };
+
     let mut routes = Vec::new();
     match server.kind {
         Kind::Http | Kind::Https => {
@@ -301,12 +311,17 @@ fn server_routes(state: &State, binding: &Binding<'_>, route: &Route) -> Vec<wir
                 rules: applicable.collect(),
             };
 
-            routes.extend((!message.rules.is_empty()).then(|| {
-                (
-                    server.attachments(|hosts| hosts.clone()),
-                    Message::Http(message),
-                )
-            }));
+            for &created in ages.iter().filter(|_| !message.rules.is_empty()) {
+                let attachments = server.attachments(|hosts| {
+                    let hosts = hosts.iter().copied();
+                    hosts.filter(|host| has_age(host, created)).collect()
+                });
+                let aged = wire::HttpRoute {
+                    created,
+                    ..message.clone()
+                };
+                routes.push((attachments, Message::Http(aged)));
+            }
         }
         Kind::TlsPassthrough => {
             // The first rule that matches a name takes it.
@@ -314,21 +329,24 @@ fn server_routes(state: &State, binding: &Binding<'_>, route: &Route) -> Vec<wir
             for rule in &rules.tls {
                 let matches = binding.applicable(&rule.matches).into_iter().flatten();
                 let names = matches.flatten().map(String::as_str).collect();
-                let attachments = server.attachments(|hosts| {
-                    let shared = intersections(hosts, &names)
-                        .into_iter()
-                        .map(|shared| shared.narrower);
-                    shared.filter(|name| taken.insert(*name)).collect()
-                });
+                for &created in &ages {
+                    let attachments = server.attachments(|hosts| {
+                        let shared = intersections(hosts, &names).into_iter();
+                        let shared = shared.map(|shared| shared.narrower);
+                        shared
+                            .filter(|name| has_age(name, created) && taken.insert(*name))
+                            .collect()
+                    });
 
-                let message = wire::TlsRoute {
-                    namespace: namespace.clone(),
-                    name: name.clone(),
-                    created: route.created,
-                    hostnames: Vec::new(),
-                    backends: backends(rule),
-                };
-                routes.push((attachments, Message::Tls(message)));
+                    let message = wire::TlsRoute {
+                        namespace: namespace.clone(),
+                        name: name.clone(),
+                        created,
+                        hostnames: Vec::new(),
+                        backends: backends(rule),
+                    };
+                    routes.push((attachments, Message::Tls(message)));
+                }
             }
         }
         // An Istio Gateway has no UDP servers.
@@ -342,7 +360,8 @@ fn server_routes(state: &State, binding: &Binding<'_>, route: &Route) -> Vec<wir
                 let message = wire::TcpRoute {
                     namespace,
                     name,
-                    created: route.created,
+                    // A TCP port has one route for all hosts.
+                    created: ages.last().copied().unwrap_or(route.created),
                     backends: backends(rule),
                 };
                 let attachments = server.attachments(|hosts| hosts.clone());

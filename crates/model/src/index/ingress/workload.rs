@@ -295,7 +295,6 @@ pub(crate) fn gateway_workload(
     let mut objects = state.ingress.istio_gateways.selecting(&label_sets);
     objects.retain(|(object, _)| permit_istio_gateway(state, object, name).is_ok());
 
-    // A host has no age of its own, so only this order lets the operator keep one from the edit of an older Gateway.
     let is_tenants = |object: &NamespacedName| !is_trusted(state, name, &object.namespace);
     objects.sort_by_key(|(name, object)| (is_tenants(name), object.created, *name));
 
@@ -306,6 +305,12 @@ pub(crate) fn gateway_workload(
     ingresses.sort_by_key(|(name, ingress)| (is_tenants(name), ingress.created, *name));
 
     let mut planner = Planner::new(state, name, &pods, own);
+    for (name, object) in objects.iter().filter(|(name, _)| is_tenants(name)) {
+        planner.announce(name, object.created, object.named_hosts());
+    }
+    for (name, ingress) in ingresses.iter().filter(|(name, _)| is_tenants(name)) {
+        planner.announce(name, ingress.created, ingress.claimed_hosts());
+    }
     let claims = HostClaims::new(
         state,
         name,

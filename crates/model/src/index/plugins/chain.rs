@@ -57,20 +57,42 @@ pub(crate) fn plugins_at_waypoint(
     )
 }
 
-/// The ports of each plugin of a target that fails closed at waypoints. An empty list stands for all ports.
+/// A plugin that fails closed at waypoints.
+#[derive(Default)]
+pub(crate) struct FailClosedPlugin<'s> {
+    /// Empty for all.
+    pub(crate) ports: &'s [u16],
+    /// `None` if it cannot run.
+    module: Option<&'s wire::Plugin>,
+}
+
+impl FailClosedPlugin<'_> {
+    /// What it runs, without the object's history, which differs between clusters.
+    pub(crate) fn content(&self) -> wire::Plugin {
+        wire::Plugin {
+            generation: 0,
+            metadata_hash: 0,
+            ..self.module.cloned().unwrap_or_default()
+        }
+    }
+}
+
 pub(crate) fn fail_closed_plugins<'s>(
     state: &'s State,
     target: &TargetKey,
-) -> Vec<(String, &'s [u16])> {
+) -> Vec<FailClosedPlugin<'s>> {
     let member = state.remote.shared.member_target(target);
     let mut all = Vec::new();
     for key in member.iter().chain([target]) {
         let Ok(plugins) = state.plugins.objects.targeting(key) else {
-            return vec![(String::new(), &[])];
+            return vec![FailClosedPlugin::default()];
         };
-        for (id, plugin) in plugins {
-            if plugin.fail_strategy != wire::FailStrategy::FailOpen {
-                all.extend(plugin.ports.as_deref().map(|ports| (id.to_string(), ports)));
+        for (_, plugin) in plugins {
+            if plugin.fail_strategy != wire::FailStrategy::FailOpen
+                && let Some(ports) = &plugin.ports
+            {
+                let module = plugin.module.as_ref().ok().map(|module| &module.message);
+                all.push(FailClosedPlugin { ports, module });
             }
         }
     }

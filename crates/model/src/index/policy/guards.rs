@@ -183,8 +183,10 @@ impl Enforced {
     }
 
     fn add_plugins(&mut self, state: &State, target: &TargetKey) {
-        for (name, ports) in fail_closed_plugins(state, target) {
-            self.hash(|| format!("{name} {ports:?}").into_bytes());
+        for plugin in fail_closed_plugins(state, target) {
+            let ports = plugin.ports;
+            self.hash(|| plugin.content().encode_length_delimited_to_vec());
+            self.hash(|| format!("{ports:?}").into_bytes());
             self.checks_all_ports |= ports.is_empty();
             self.checked_ports.extend(ports);
         }

@@ -3,6 +3,7 @@
 
 mod members;
 mod plaintext;
+pub(crate) mod required_tls;
 
 use std::collections::BTreeSet;
 use std::iter;
@@ -43,6 +44,8 @@ pub(crate) struct DestinationRules {
     by_host: Links<String, (i64, NamespacedName)>,
     /// The namespaces that have a rule for a host or wildcard, each with that host.
     namespaces: Links<Host, (Arc<str>, Host)>,
+    /// Those that may forbid plaintext, by host or wildcard.
+    with_tls: Links<Host, NamespacedName>,
 }
 
 impl DestinationRules {
@@ -72,6 +75,14 @@ impl DestinationRules {
         host: &str,
     ) -> impl Iterator<Item = &'r str> + use<'r> {
         self.namespaces.get(host).map(|(namespace, _)| &**namespace)
+    }
+
+    fn with_tls<'r>(
+        &'r self,
+        host: &str,
+    ) -> impl Iterator<Item = (&'r NamespacedName, &'r DestinationRule)> + use<'r> {
+        let names = self.with_tls.get(host);
+        names.filter_map(|name| self.objects.get_key_value(name))
     }
 
     fn has_too_many(&self, namespace: &str, host: &str) -> bool {
@@ -117,6 +128,11 @@ impl Component for DestinationRules {
                 change.work,
             );
         }
+        let has_tls = after
+            .as_ref()
+            .is_some_and(DestinationRule::may_forbid_plaintext);
+        let tls_host = host.filter(|_| has_tls).cloned();
+        self.with_tls.set(change.name, tls_host, change.work);
         self.objects.set(change.name, after, change.work);
         change
             .work
@@ -203,11 +219,17 @@ impl Derivation for DestinationRuleStatus {
             status::waypoint_accepted(Verdict::True, "PartiallyInvalid", summarize(&rule.problems))
         };
 
-        let unapplied = rule
+        let mut unapplied = rule
             .host
             .as_ref()
             .filter(|_| !rule.selects_clients)
             .and_then(|host| check_host_used(state, host));
+        if let Some(unapplied) = &mut unapplied
+            && !unapplied.is_unknown()
+            && rule.forbids_any_plaintext()
+        {
+            unapplied.message += ", and ztunnel refuses plaintext where it asks for TLS";
+        }
         let condition = amend_condition(validity, "spec.host", unapplied.as_slice(), 1);
         Some(Derived {
             problems: forbidden.into_iter().collect(),

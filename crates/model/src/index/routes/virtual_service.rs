@@ -59,6 +59,10 @@ impl VirtualServices {
         self.objects.get(id)
     }
 
+    pub(crate) fn has_host(&self, namespace: &str, host: &str) -> bool {
+        self.by_host.contains_key(&host_key(namespace, host))
+    }
+
     /// Those of a namespace that apply with exactly this host or wildcard.
     fn with_host(&self, namespace: &str, host: &str) -> impl Iterator<Item = &RouteId> + use<'_> {
         let limit = if host.starts_with('*') {

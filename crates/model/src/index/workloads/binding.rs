@@ -51,6 +51,15 @@ pub(crate) fn bind_service(
     binding::add_canary(binding, requested, resolved, target, state.network())
 }
 
+/// Whether the labels of a service or of its namespace name a waypoint, which need not exist.
+pub(crate) fn names_waypoint(state: &State, config: &ServiceWaypoint, namespace: &str) -> bool {
+    let ServiceWaypoint::Labels { choice, .. } = config else {
+        return false;
+    };
+    let inherited = &state.workloads.namespaces.get(namespace).waypoint;
+    binding::requested_waypoint(choice, inherited, namespace).is_some()
+}
+
 pub(crate) fn bind_workload(
     state: &State,
     choice: &WaypointChoice,

@@ -16,14 +16,8 @@ use crate::installation::egress_mode;
 use crate::object::{Labels, NamespacedName, Problem};
 use crate::wellknown::EGRESS;
 
-/// `REGISTRY_ONLY` had no effect in earlier releases, so an upgrade must not enforce it.
 fn mesh_mode(state: &State) -> Mode {
-    let configured = state.settings.startup.installation.egress.mode;
-    if state.mesh_configs.is_registry_only() {
-        configured.max(Mode::Audit)
-    } else {
-        configured
-    }
+    state.settings.startup.installation.egress.mode
 }
 
 /// The label exists to restrict, so an invalid value denies.
@@ -31,8 +25,11 @@ fn namespace_mode(labels: &Labels) -> Option<Mode> {
     Some(egress_mode(labels.get(EGRESS)?).unwrap_or(Mode::Deny))
 }
 
-/// The stricter of the modes that apply to the pods of a namespace.
+/// The strictest of the modes that apply to the pods of a namespace.
 pub(super) fn mode_in(state: &State, namespace: &str) -> Mode {
+    if state.mesh_configs.is_registry_only() {
+        return Mode::Deny;
+    }
     let labels = &state.workloads.namespaces.get(namespace).labels;
     mesh_mode(state).max(namespace_mode(labels).unwrap_or(Mode::Allow))
 }
@@ -49,7 +46,8 @@ pub(super) fn in_effect(
     let mesh = mesh_mode(state);
     let labels = &state.workloads.namespaces.get(&name.namespace).labels;
     let namespace = namespace_mode(labels).unwrap_or(Mode::Allow);
-    if mesh.max(namespace) == Mode::Allow {
+    let registry_only = state.mesh_configs.is_registry_only();
+    if mesh.max(namespace) == Mode::Allow && !registry_only {
         return None;
     }
 
@@ -61,6 +59,7 @@ pub(super) fn in_effect(
         mesh: mesh.into(),
         namespace: namespace.into(),
         entry_namespaces,
+        registry_only,
     }))
 }
 

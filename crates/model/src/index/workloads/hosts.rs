@@ -3,13 +3,15 @@
 //!
 //! Within a namespace, a Service wins over any ServiceEntry, and an older entry over a newer one. Clients use their own
 //! namespace's definition if there is one. Otherwise they use the canonical one: the Service, or else the oldest entry
-//! that is visible to them.
+//! that is visible to them. Only the namespaces that the operator trusts with it lead other namespaces' calls for an outside
+//! host or address elsewhere, and their entries come first.
 
 use kinds::ProblemKind;
 use std::borrow::Cow;
 use std::collections::BTreeSet;
 use std::sync::Arc;
 
+use super::binding::names_waypoint;
 use super::service_entry::merged_ports::host_ports;
 use crate::index::state::State;
 use crate::input::istio::mesh_config::Visibility;
@@ -27,15 +29,57 @@ pub(crate) fn entry_visibility(state: &State, namespace: &str) -> Visibility {
         .visibility(&state.workloads.namespaces.labels(namespace))
 }
 
-/// The visibility of one host of a namespace's entries. The name of an ExternalName Service belongs to that Service's
-/// namespace, although it is no service that proxies know.
-pub(crate) fn host_visibility(state: &State, namespace: &str, host: &str) -> Visibility {
+/// The visibility of one host of a namespace's entries to a route or a provider that means this namespace. The name of an
+/// ExternalName Service belongs to that Service's namespace, although it is no service that proxies know.
+fn named_visibility(state: &State, namespace: &str, host: &str) -> Visibility {
     match entry_visibility(state, namespace) {
         Visibility::Public if foreign_alias(state, namespace, host).is_some() => {
             Visibility::Namespace
         }
         visibility => visibility,
     }
+}
+
+/// The visibility of one host of an entry to clients.
+pub(crate) fn host_visibility(
+    state: &State,
+    name: &NamespacedName,
+    entry: &ServiceEntry,
+    host: &str,
+) -> Visibility {
+    match named_visibility(state, &name.namespace, host) {
+        Visibility::Public if is_withheld(state, name, entry, host) => Visibility::Namespace,
+        visibility => visibility,
+    }
+}
+
+/// The root namespace and those of `EGRESS_SERVICE_ENTRY_NAMESPACES`.
+fn listed_namespaces(state: &State) -> impl Iterator<Item = &str> {
+    let listed = &state.settings.startup.installation.egress.entry_namespaces;
+    let operators = &state.settings.consent().operator_namespaces;
+    operators.iter().chain(listed).map(String::as_str)
+}
+
+/// Whether the operator lets the entries of a namespace decide where other namespaces' calls to an outside host go.
+pub(crate) fn may_redirect(state: &State, namespace: &str) -> bool {
+    listed_namespaces(state).any(|listed| listed == namespace)
+        || state
+            .mesh_config()
+            .publishes(&state.workloads.namespaces.labels(namespace))
+}
+
+/// Whether an entry would lead other namespaces' calls for an outside host or address elsewhere, and may not.
+pub(crate) fn is_withheld(
+    state: &State,
+    name: &NamespacedName,
+    entry: &ServiceEntry,
+    host: &str,
+) -> bool {
+    // No outside host has a name in the cluster's domain.
+    let is_outside = !entry.vips.is_empty() || state.mesh().parse_hostname(host).is_none();
+    is_outside
+        && (entry.changes_destination() || names_waypoint(state, &entry.waypoint, &name.namespace))
+        && !may_redirect(state, &name.namespace)
 }
 
 /// The name of the Service that a hostname, `name.namespace` or `name.namespace.svc` stands for. It need not exist.
@@ -57,7 +101,9 @@ pub(crate) fn foreign_alias(state: &State, namespace: &str, host: &str) -> Optio
 
 /// Whether clients of all namespaces see an entry.
 pub(crate) fn is_public(state: &State, name: &NamespacedName, entry: &ServiceEntry) -> bool {
-    entry.export_to.is_none() && entry_visibility(state, &name.namespace) == Visibility::Public
+    entry.export_to.is_none()
+        && entry_visibility(state, &name.namespace) == Visibility::Public
+        && !(entry.hosts.iter()).all(|host| is_withheld(state, name, entry, host))
 }
 
 /// The existing Service with this hostname.
@@ -106,6 +152,29 @@ pub(crate) fn owned_hosts<'e>(
     entry.hosts.iter().filter(is_owned).collect()
 }
 
+/// The entries that other namespaces may get for a host, the oldest first. Those of listed namespaces exclude all others, so that
+/// a tenant cannot take their host by adding it to an older entry.
+pub(crate) fn shared_claimants<'s>(
+    state: &'s State,
+    host: &str,
+) -> impl Iterator<Item = (&'s NamespacedName, &'s ServiceEntry)> {
+    let is_shared = move |(name, entry): &(&NamespacedName, &ServiceEntry)| {
+        let mut exports = entry.export_to.iter().flatten();
+        (entry.export_to.is_none() || exports.any(|namespace| **namespace != *name.namespace))
+            && host_visibility(state, name, entry, host) == Visibility::Public
+    };
+    let entries = &state.workloads.entries;
+    let listed =
+        listed_namespaces(state).flat_map(|namespace| entries.claimants_in(host, namespace));
+    let mut listed = Vec::from_iter(listed.filter(is_shared));
+    listed.sort_by_key(|(name, entry)| (entry.created, *name));
+
+    let tenants = listed
+        .is_empty()
+        .then(|| entries.claimants(host).filter(is_shared));
+    listed.into_iter().chain(tenants.into_iter().flatten())
+}
+
 /// Whether this entry is a canonical definition of `host`, used by namespaces that have none of their own.
 ///
 /// Those are the oldest entry that all namespaces see, and the older ones that only some see. A proxy picks the oldest
@@ -114,18 +183,11 @@ pub(crate) fn canonical(state: &State, name: &NamespacedName, host: &str) -> Can
     if service_of_host(state, host).is_some() {
         return Canonical::No;
     }
-    for (other, entry) in state.workloads.entries.claimants(host) {
-        let is_shared = host_visibility(state, &other.namespace, host) == Visibility::Public;
+    for (other, entry) in shared_claimants(state, host) {
         if other == name {
-            let mut exports = entry.export_to.iter().flatten();
-            let is_exported = entry.export_to.is_none()
-                || exports.any(|namespace| **namespace != *name.namespace);
-            if is_shared && is_exported {
-                return Canonical::Yes;
-            }
-            break;
+            return Canonical::Yes;
         }
-        if is_shared && entry.export_to.is_none() {
+        if entry.export_to.is_none() {
             break;
         }
     }
@@ -181,14 +243,8 @@ pub(crate) fn resolve_host<'s>(
     }
 
     let public_entry = || {
-        let (name, entry) = state
-            .workloads
-            .entries
-            .claimants(host)
-            .find(|(name, entry)| {
-                entry.is_exported_to(namespace)
-                    && host_visibility(state, &name.namespace, host) == Visibility::Public
-            })?;
+        let mut shared = shared_claimants(state, host);
+        let (name, entry) = shared.find(|(_, entry)| entry.is_exported_to(namespace))?;
         Some(resolved_entry(state, name, entry, host))
     };
     exported_entry(state, host, namespace, namespace)
@@ -216,9 +272,9 @@ pub(crate) fn provider_namespace(state: &State, host: &str, client: &str) -> Str
 
     // As in Istio, the only entry counts even if it is private. If it is older than an exported one, either may be a tenant's.
     let shared = || {
-        entries
-            .claimants(host)
-            .filter(|(name, _)| host_visibility(state, &name.namespace, host) == Visibility::Public)
+        entries.claimants(host).filter(|(name, _)| {
+            named_visibility(state, &name.namespace, host) == Visibility::Public
+        })
     };
     let exported =
         shared().find(|(_, entry)| entry.is_exported_to(client) || entry.is_exported_to(root));
@@ -244,7 +300,7 @@ pub(crate) fn exported_entry<'s>(
 ) -> Option<ResolvedHost<'s>> {
     let mut claimants = state.workloads.entries.claimants_in(host, owner);
     let (name, entry) = claimants.find(|(_, entry)| entry.is_exported_to(client))?;
-    let is_visible = match host_visibility(state, owner, host) {
+    let is_visible = match named_visibility(state, owner, host) {
         Visibility::Public => true,
         Visibility::Namespace => owner == client,
         Visibility::None => false,

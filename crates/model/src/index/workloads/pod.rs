@@ -205,6 +205,7 @@ impl Derivation for PodResource {
         message.draining = pod.is_draining;
         message.exclusions = super::exclusions::in_effect(state, &self.0, pod);
         message.egress = super::egress::in_effect(state, &self.0, pod);
+        message.service_ranges = super::service_ranges::of_pod(state, pod);
         derived.resources = vec![Resource::workload(message)];
         derived.stored = stored;
         if admission == Admission::Refused {

@@ -20,6 +20,7 @@ use crate::index::linkerd::workload::with_opaque_ports;
 use crate::index::policy::guards::ServiceGuard;
 use crate::index::remote::derive::add_remote_members;
 use crate::index::routes::clusters::cluster_resources;
+use crate::index::routes::destination_rule::required_tls::ServedHost;
 use crate::index::routes::waypoint::{WaypointService, waypoint_resources};
 use crate::index::state::{Change, Component, State};
 use crate::input::istio::mesh_config::Visibility;
@@ -230,6 +231,12 @@ impl Derivation for ServiceResources {
             remote_identities(state, &name.namespace, &model.selector),
         );
         message.balancer = balancer(state, model);
+        let served = ServedHost {
+            namespace: &name.namespace,
+            host: &message.hostname,
+            ports: &model.ports,
+        };
+        message.required_tls = served.required_tls(state);
         let tunnelled = TunnelledEndpoints::of(state, name, model);
         message.withdrawn_addresses = tunnelled
             .withdrawn

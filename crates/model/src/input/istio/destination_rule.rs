@@ -164,6 +164,13 @@ impl DestinationRule {
             || self.policy.any_tls().is_some()
     }
 
+    /// Whether [`Self::forbids_plaintext`] holds for any port of the host or of a subset.
+    pub(crate) fn may_forbid_plaintext(&self) -> bool {
+        let mut subsets = self.subsets.values().map(|subset| &subset.policy);
+        self.forbids_any_plaintext()
+            || subsets.any(|policy| policy.has_blocked_port() || policy.any_tls().is_some())
+    }
+
     /// Whether a rule of the root namespace ranks after those of the host's namespace for every client.
     ///
     /// In Istio every exported one does. Here a tenant cannot take from the operator's proxies the TLS for an exact host.

@@ -10,7 +10,9 @@ use super::selector::gateway_scope;
 use super::target_refs::{Target, parse_targets};
 use super::wasm_plugin::Plugin;
 use crate::finding::{Code, Finding};
-use crate::input::guard::{self, USE_ADDRESS_LIST, USE_EXT_AUTHZ, USE_JWT, USE_OAUTH2_PROXY};
+use crate::input::guard::{
+    self, USE_ADDRESS_LIST, USE_EXT_AUTHZ, USE_JWT, USE_OAUTH2_PROXY, USE_PLUGIN,
+};
 use crate::object::{Problem, namespace_of};
 
 /// One of Envoy's filters.
@@ -18,7 +20,7 @@ use crate::object::{Problem, namespace_of};
 struct Filter {
     /// A segment of its name and of its type URLs.
     name: &'static str,
-    /// If not, it may restrict access, as the user's code may.
+    /// If not, it refuses only some requests, so the proxy stays open.
     is_guard: bool,
     equivalent: &'static str,
 }
@@ -31,14 +33,6 @@ const fn filter(name: &'static str, equivalent: &'static str) -> Filter {
     }
 }
 
-const fn script(name: &'static str) -> Filter {
-    Filter {
-        name,
-        is_guard: false,
-        equivalent: "a WasmPlugin or an AuthorizationPolicy",
-    }
-}
-
 const FILTERS: &[Filter] = &[
     filter("ext_authz", USE_EXT_AUTHZ),
     filter("oauth2", USE_OAUTH2_PROXY),
@@ -46,13 +40,17 @@ const FILTERS: &[Filter] = &[
     filter("basic_auth", USE_EXT_AUTHZ),
     filter("api_key_auth", USE_EXT_AUTHZ),
     filter("rbac", USE_ADDRESS_LIST),
-    // It refuses only some requests, so the proxy stays open.
-    script("csrf"),
-    script("lua"),
-    script("wasm"),
-    script("golang"),
-    script("dynamic_modules"),
-    script("ext_proc"),
+    // These run code that Culvert cannot read, and that may check a key.
+    filter("lua", USE_PLUGIN),
+    filter("wasm", USE_PLUGIN),
+    filter("golang", USE_PLUGIN),
+    filter("dynamic_modules", USE_PLUGIN),
+    filter("ext_proc", USE_PLUGIN),
+    Filter {
+        name: "csrf",
+        is_guard: false,
+        equivalent: USE_PLUGIN,
+    },
 ];
 
 /// A route that answers with an error hides a path.

@@ -79,6 +79,15 @@ pub(crate) struct Termination {
     pub authorities: Vec<String>,
 }
 
+impl IstioGateway {
+    /// The hosts and wildcards of its servers, also of those that are left out. A host may occur several times.
+    pub(crate) fn named_hosts(&self) -> impl Iterator<Item = &Host> {
+        let served = self.servers.iter().flat_map(|server| &server.hosts);
+        let claimed = self.claims.iter().map(|claim| &claim.host);
+        served.map(|entry| &entry.host).chain(claimed)
+    }
+}
+
 impl ServerHost {
     /// The hosts that both this and a VirtualService's host match, if that VirtualService may use them.
     pub(crate) fn bind<'a>(&'a self, namespace: &str, host: &'a str) -> Option<&'a str> {

@@ -71,7 +71,8 @@ pub(crate) enum Visibility {
 #[derive(Debug, Clone, PartialEq)]
 pub(crate) struct VisibilityRules {
     policies: Vec<VisibilityPolicy>,
-    default: Visibility,
+    /// `None` if it is not specified.
+    default: Option<Visibility>,
 }
 
 #[derive(Debug, Clone, PartialEq)]
@@ -84,9 +85,17 @@ struct VisibilityPolicy {
 impl MeshConfig {
     /// The visibility of ServiceEntries in a namespace with these labels.
     pub(crate) fn visibility(&self, namespace_labels: &Labels) -> Visibility {
-        let Some(rules) = &self.visibility else {
-            return Visibility::Public;
-        };
+        let stated = self.stated_visibility(namespace_labels);
+        stated.unwrap_or(Visibility::Public)
+    }
+
+    /// Whether the operator has stated that the ServiceEntries in a namespace with these labels are for all.
+    pub(crate) fn publishes(&self, namespace_labels: &Labels) -> bool {
+        self.stated_visibility(namespace_labels) == Some(Visibility::Public)
+    }
+
+    fn stated_visibility(&self, namespace_labels: &Labels) -> Option<Visibility> {
+        let rules = self.visibility.as_ref()?;
         let matched = rules.policies.iter().find(|policy| {
             let matches = |rule: &Option<Selector>| {
                 rule.as_ref()
@@ -94,7 +103,7 @@ impl MeshConfig {
             };
             policy.rules.iter().all(matches)
         });
-        matched.map_or(rules.default, |policy| policy.visibility)
+        matched.map(|policy| policy.visibility).or(rules.default)
     }
 
     /// The names of all extension providers, also of unusable ones.
@@ -323,6 +332,10 @@ struct RawRule {
 fn parse_visibility_rules(raw: RawVisibility) -> Result<VisibilityRules, (String, String)> {
     let default = parse_visibility(raw.default_visibility.as_deref())
         .map_err(|reason| (".defaultVisibility".to_owned(), reason))?;
+    let is_stated = raw
+        .default_visibility
+        .is_some_and(|text| !text.ends_with("UNSPECIFIED"));
+    let default = is_stated.then_some(default);
     let mut policies = Vec::with_capacity(raw.policies.len());
     for (position, policy) in raw.policies.into_iter().enumerate() {
         let path = |field: String| format!(".policies[{position}]{field}");

@@ -122,8 +122,21 @@ impl ServiceEntry {
 
     /// Whether `exportTo` includes a namespace.
     pub(crate) fn is_exported_to(&self, namespace: &str) -> bool {
-        let export_to = self.export_to.as_ref();
-        export_to.is_none_or(|namespaces| namespaces.contains(namespace))
+        let exports = self.export_to.as_ref();
+        exports.is_none_or(|exports| exports.contains(namespace))
+    }
+
+    /// Whether a call can end at another address or port than it would without the entry.
+    pub(crate) fn changes_destination(&self) -> bool {
+        let keeps_port = |port: &ServicePort| port.target == TargetPort::Number(port.port);
+        let keeps_address = match self.resolution {
+            Resolution::Passthrough => true,
+            Resolution::Dns | Resolution::DynamicDns => {
+                self.vips.is_empty() && self.ports.iter().all(keeps_port)
+            }
+            Resolution::Static => false,
+        };
+        !(keeps_address && self.endpoints.is_empty() && self.selector.is_empty())
     }
 }
 

@@ -370,6 +370,31 @@ fn remote_services_are_ignored_while_off_under_the_own_name_and_in_undiscovered_
 }
 
 #[test]
+fn a_guards_digest_follows_what_its_plugin_runs() {
+    let digest = |generation: i64, key: &str| {
+        let objects = Objects::from(application("a", "10.0.0.1", "true").map(|it| (it.key(), it)));
+        let mut index = Index::new(mesh()).with_multi_cluster(true);
+        let update = connect(&index, "e", &objects).take_update();
+        index.apply_remote("e", update);
+
+        let plugin = object::<kinds::WasmPlugin>(json!({
+            "metadata": {"name": "keys", "namespace": "x", "generation": generation},
+            "spec": {"url": "example.com/keys:1", "pluginConfig": {"key": key},
+                     "targetRefs": [{"group": "", "kind": "Service", "name": "a"}]},
+        }));
+        let changes = index.apply(objects.into_values().chain([plugin]).map(Event::Applied));
+        let mut resources = changes.resources.iter();
+        let guard = resources.find(|change| &*change.key.name == "x/culvert_guard_a");
+        let body = guard.and_then(|change| change.content.body()).unwrap();
+        let message: proto::security::Authorization = prost::Message::decode(&**body).unwrap();
+        message.guard.unwrap().digest
+    };
+
+    assert_eq!(digest(1, "one"), digest(2, "one"));
+    assert_ne!(digest(1, "one"), digest(1, "other"));
+}
+
+#[test]
 fn an_account_without_local_pods_may_run_in_a_linked_cluster() {
     let policy = object::<kinds::AuthorizationPolicy>(json!({
         "metadata": {"name": "callers", "namespace": "x"},

@@ -468,8 +468,8 @@ fn a_refused_service_entry_keeps_its_hosts_addresses_and_waypoint() {
     );
 
     let store = cluster.store();
-    let by_host = store.service_by_host("h399.example", Some("shop"));
-    let by_address = store.service_by_vip("", [192, 0, 2, 199].into(), Some("shop"));
+    let by_host = store.service_by_host("h399.example", Some("acme"));
+    let by_address = store.service_by_vip("", [192, 0, 2, 199].into(), Some("acme"));
     for service in [by_host, by_address] {
         let service = service.expect("the service is sent");
         assert!(

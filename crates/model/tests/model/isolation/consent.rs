@@ -78,6 +78,7 @@ fn a_backend_of_another_namespace_needs_a_grant_under_any_name() {
         "group: networking.istio.io, kind: Hostname, name: vault.internal",
     ] {
         let mut cluster = with_route(reference);
+        cluster.apply(&manifests(super::PUBLIC_ENTRIES));
         assert_eq!(destinations_in_bank(&cluster), 0, "{reference}");
         let parents = cluster.index.parents(&key(Kind::HTTPRoute, "acme/mine"));
         assert!(
@@ -314,7 +315,7 @@ spec: {address: 192.0.2.1}";
         entry("acme", 2030, "addresses: [192.0.2.1]"),
         machine.to_owned(),
     ] {
-        let cluster = Cluster::of(&(entry("shop", 2020, endpoint) + &newer));
+        let cluster = Cluster::with_public_entries(&(entry("shop", 2020, endpoint) + &newer));
 
         let owner = cluster
             .store()

@@ -9,7 +9,7 @@ use super::Cluster;
 
 /// A gateway of `shop` that routes to this backend, and an entry of `acme` that claims this host and permits that.
 fn with_newer_entry(objects: &str, backend: &str, host: &str) -> Cluster {
-    Cluster::of(&format!(
+    Cluster::with_public_entries(&format!(
         "{objects}
 ---
 apiVersion: gateway.networking.k8s.io/v1

@@ -3,6 +3,7 @@
 //!
 //! The gateway's own routing decides. Objects are as old as their position in a test's list.
 
+mod edits;
 mod unsupported_guards;
 
 use kinds::Kind;

@@ -42,33 +42,12 @@ fn takeovers(manifests: &[&str]) -> Vec<String> {
 }
 
 #[test]
-fn an_older_entry_takes_a_host_if_the_two_lead_to_different_places() {
-    let plain = "hosts: [db.example]";
-    let redirecting = "hosts: [db.example], endpoints: [{address: 192.0.2.1}]";
-    let own = entry("bank/db", 2, plain);
-    assert_eq!(
-        takeovers(&[&entry("shop/old", 1, redirecting), &own]),
-        [
-            "ServiceEntry bank/db: spec.hosts: loses the host db.example, for the clients of other namespaces, to ServiceEntry shop/old",
-            "ServiceEntry shop/old: spec.hosts: takes the host db.example, for the clients of other namespaces, from ServiceEntry bank/db",
-        ]
-    );
-
-    for harmless in [
-        entry("shop/old", 1, plain),
-        entry("shop/old", 1, &format!("{redirecting}, exportTo: ['.']")),
-        entry("istio-system/old", 1, redirecting),
-    ] {
-        assert_eq!(takeovers(&[&harmless, &own]), [""; 0], "{harmless}");
-    }
-}
-
-#[test]
-fn an_older_entry_takes_an_address() {
+fn an_older_entry_takes_an_address_only_if_entries_are_public() {
     let older = entry("shop/old", 1, "hosts: [a.example], addresses: [192.0.2.9]");
     let machine = istio("WorkloadEntry", "bank/vm", 2, "address: 192.0.2.9");
+    assert_eq!(takeovers(&[&older, &machine]), [""; 0]);
     assert_eq!(
-        takeovers(&[&older, &machine]),
+        takeovers(&[&older, &machine, super::PUBLIC_ENTRIES]),
         [
             "ServiceEntry shop/old: spec.addresses: takes the address 192.0.2.9 from WorkloadEntry bank/vm",
             "WorkloadEntry bank/vm: spec.address: loses the address 192.0.2.9 to ServiceEntry shop/old",

@@ -46,7 +46,7 @@ fn policy(spec: &str) -> String {
 }
 
 fn cluster(objects: &str) -> Cluster {
-    let mut cluster = Cluster::of(SHOP);
+    let mut cluster = Cluster::with_public_entries(SHOP);
     cluster.apply_events(source_events(objects, Format::Yaml));
     cluster
 }
@@ -271,7 +271,7 @@ spec: {hosts: [bank.example], resolution: DNS, ports: [{name: http, number: 80, 
              parentRefs: [{{group: networking.istio.io, kind: ServiceEntry, name: bank, namespace: acme}}], \
              rules: [{{backendRefs: [{{group: networking.istio.io, kind: Hostname, name: bank.example, port: 80}}]}}]}}}}\n"
         );
-        let cluster = Cluster::of(&[SHARED, rules, &route].concat());
+        let cluster = Cluster::with_public_entries(&[SHARED, rules, &route].concat());
         let services = cluster.decoded::<wire::Service>(ResourceType::WaypointService);
         format!("{:?}", services[0].ports[0].tables)
     };

@@ -1,6 +1,6 @@
 {{- /* SPDX-License-Identifier: Apache-2.0 */ -}}
 {{- $settings := include "culvert.settings" . | fromJson }}
-{{- if and $settings.ipam.ciliumPolicies (include "culvert.ipam.ownsCrd" (list $ "ciliumnetworkpolicies.cilium.io")) }}
+{{- if and $settings.ipam.crds $settings.ipam.ciliumPolicies (include "culvert.ipam.ownsCrd" (list $ "ciliumnetworkpolicies.cilium.io")) }}
 apiVersion: apiextensions.k8s.io/v1
 kind: CustomResourceDefinition
 metadata:

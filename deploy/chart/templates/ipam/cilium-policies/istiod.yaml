@@ -1,7 +1,7 @@
 {{- /* SPDX-License-Identifier: Apache-2.0 */ -}}
 {{- $settings := include "culvert.settings" . | fromJson }}
 {{- $suffix := $settings.suffix }}
-{{- if and $settings.ipam.ciliumPolicies .Values.networkPolicy.enforce }}
+{{- if and $settings.ipam.ciliumPolicies $settings.enforcesNetworkPolicy }}
 apiVersion: rbac.authorization.k8s.io/v1
 kind: ClusterRole
 metadata:

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! What the source's egress modes decide of an explained connection.
 
-use mesh::egress::{Call, NextHop, Outside, Violation};
+use mesh::egress::{Call, MissingTls, NextHop, Outside, Violation};
 use mesh::workload::EgressMode;
 use network_policy::Protocol;
 
@@ -26,16 +26,30 @@ pub(super) fn note(tracer: &PathTracer<'_>) -> Option<String> {
     }
 }
 
-fn outside(tracer: &PathTracer<'_>) -> Option<Outside> {
+pub(super) fn missing_tls(tracer: &PathTracer<'_>) -> Option<MissingTls> {
     let PathTracer { ctx, source, .. } = tracer;
+    let resolved = || {
+        (ctx.resolved_names)(source, tracer.destination.ip())
+            .into_iter()
+            .next()
+    };
+    let name = || tracer.outside_host.map(str::to_owned).or_else(resolved);
+    call(tracer)?.missing_tls(ctx.store, source, name)
+}
+
+fn call(tracer: &PathTracer<'_>) -> Option<Call> {
     if tracer.protocol != Protocol::Tcp || !tracer.is_captured() {
         return None;
     }
-
-    let call = Call {
+    Some(Call {
         original: tracer.destination,
         next_hop: next_hop(&tracer.route())?,
-    };
+    })
+}
+
+fn outside(tracer: &PathTracer<'_>) -> Option<Outside> {
+    let PathTracer { ctx, source, .. } = tracer;
+    let call = call(tracer)?;
     let names_of = |address| (ctx.resolved_names)(source, address);
     let names = || match tracer.outside_host {
         // Another name of the same address may allow the call.

@@ -1,8 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Decides which namespace's Ingresses may use a host at one gateway.
 //!
-//! A host belongs to the namespace of the oldest Ingress, VirtualService or Istio Gateway that names it, or names a
-//! wildcard for its domain. The Gateway API's listeners keep their hosts whatever their age. The operator's namespaces and
+//! A host belongs to the namespace that has first named it, or a wildcard for its domain, in an Ingress, a VirtualService or an
+//! Istio Gateway. The Gateway API's listeners keep their hosts whatever their age. The operator's namespaces and
 //! the gateway's may use any host, and an Istio Gateway of theirs can assign one with `NAMESPACE/HOST`.
 
 use std::collections::{BTreeMap, HashMap, HashSet};
@@ -21,8 +21,10 @@ use crate::object::NamespacedName;
 /// An object that names a host. The order is that of precedence.
 #[derive(Debug, Clone, PartialEq, Eq, PartialOrd, Ord)]
 struct Claim<'a> {
-    /// False for an assignment by a trusted Istio Gateway, which an edit of an older object cannot undo.
+    /// False for an assignment by a trusted Istio Gateway.
     is_by_age: bool,
+    /// Since when the object's namespace names the host.
+    since: i64,
     created: i64,
     name: &'a NamespacedName,
     kind: Kind,
@@ -107,6 +109,7 @@ impl<'a> HostClaims<'a> {
 
             let claim = Claim {
                 is_by_age: !(is_trusted && admitted.is_some()),
+                since: (self.state.ingress.host_ages).since(host, &name.namespace, object.created),
                 created: object.created,
                 name,
                 kind: Kind::IstioGateway,
@@ -203,6 +206,7 @@ impl<'a> HostClaims<'a> {
     fn first_claim(&self, host: &str) -> Option<Claim<'a>> {
         let claim = |kind, name: &'a NamespacedName, created| Claim {
             is_by_age: true,
+            since: (self.state.ingress.host_ages).since(host, &name.namespace, created),
             created,
             name,
             kind,

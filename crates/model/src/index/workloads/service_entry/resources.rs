@@ -19,6 +19,7 @@ use crate::index::policy::authorization::policy_names;
 use crate::index::remote::derive::add_remote_members;
 use crate::index::remote::entries::{as_service, shared_name};
 use crate::index::routes::clusters::cluster_resources;
+use crate::index::routes::destination_rule::required_tls::ServedHost;
 use crate::index::routes::waypoint::{WaypointService, waypoint_resources};
 use crate::index::state::State;
 use crate::index::workloads::addresses::{Claimant, older_endpoint, resolve_vips};
@@ -36,7 +37,7 @@ use crate::input::istio::endpoint::Endpoint;
 use crate::input::istio::mesh_config::Visibility;
 use crate::input::istio::service_entry::status::{visibility_applied, waypoint_missing};
 use crate::input::istio::service_entry::{Resolution, ServiceEntry, is_wildcard};
-use crate::input::kubernetes::service::{Service, ServicePort};
+use crate::input::kubernetes::service::Service;
 use crate::input::route::{Host, ParentKey};
 use crate::input::waypoint::WaypointChoice;
 use crate::input::waypoint::binding::{Binding, DestinationKind};
@@ -212,8 +213,26 @@ fn services(
     let mut resources = Vec::new();
     for host in hosts {
         let ports = host_ports(state, input.name, entry, host);
-        let mut message = host_service(state, entry, host, &ports, vips, input);
+        let own = EntryHost {
+            host,
+            entry,
+            ports: &ports,
+            canonical: canonical(state, input.name, host),
+            visibility: host_visibility(state, input.name, entry, host),
+            vips,
+        };
+        let mut message = service::host(own, input);
         add_sans(&mut message, identities.clone());
+        let served = ServedHost {
+            namespace,
+            host,
+            ports: &ports,
+        };
+        message.required_tls = served.required_tls(state);
+        if message.visibility() == proto::workload::service::Visibility::Namespace {
+            let applies = |client: &str| client.is_empty() || *client == **namespace;
+            message.required_tls.retain(|it| applies(&it.namespace));
+        }
         if !entry.selector.is_empty() {
             let model = Service {
                 ports: ports.into_owned(),
@@ -239,6 +258,8 @@ fn refusing_services(
     vips: &[IpNet],
     input: service::ServiceInput<'_>,
 ) -> Vec<Resource> {
+    // A static entry without endpoints would redirect, which the real one may not.
+    let visibility = |host| host_visibility(state, input.name, entry, host);
     let entry = ServiceEntry {
         subject_alt_names: Vec::new(),
         resolution: Resolution::Static,
@@ -250,7 +271,15 @@ fn refusing_services(
             0 => vips,
             _ => vips.get(..1).unwrap_or_default(),
         };
-        let message = host_service(state, &entry, host, &[], vips, input);
+        let refusing = EntryHost {
+            host,
+            entry: &entry,
+            ports: &[],
+            canonical: canonical(state, input.name, host),
+            visibility: visibility(host),
+            vips,
+        };
+        let message = service::host(refusing, input);
         Resource::service(&workload::host_key(&input.name.namespace, host), message)
     });
     services.collect()
@@ -278,25 +307,6 @@ fn address_claim(
 
     let host = Host::from(format!("{}.refused.invalid", input.name.name));
     refusing_services(state, entry, &[&host], &unserved, input)
-}
-
-fn host_service(
-    state: &State,
-    entry: &ServiceEntry,
-    host: &str,
-    ports: &[ServicePort],
-    vips: &[IpNet],
-    input: service::ServiceInput<'_>,
-) -> proto::workload::Service {
-    let host = EntryHost {
-        host,
-        entry,
-        ports,
-        canonical: canonical(state, input.name, host),
-        visibility: host_visibility(state, &input.name.namespace, host),
-        vips,
-    };
-    service::host(host, input)
 }
 
 fn export_bytes(entry: &ServiceEntry) -> usize {

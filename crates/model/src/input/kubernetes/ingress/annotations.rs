@@ -88,7 +88,7 @@ fn field(key: &str) -> String {
     format!("metadata.annotations[{key:?}]")
 }
 
-/// The findings of those that restrict access, or may.
+/// The findings of those that can restrict access.
 pub(super) fn guards(metadata: &ObjectMeta) -> Vec<Finding> {
     let annotations = metadata.annotations.iter().flatten();
     let guards = annotations.filter_map(|(key, value)| check(key, value.trim()));
@@ -107,20 +107,19 @@ fn check(key: &str, value: &str) -> Option<Finding> {
     {
         return None;
     }
-    if OPAQUE.contains(&name) || name.contains("snippet") {
-        return Some(guard::may_open(field(key), NO_EFFECT, USE_POLICY));
-    }
 
     // cert-manager's solver and many charts allow every address.
     let allows_all =
         value.split([',', ' ']).any(|range| range == "0.0.0.0/0") && !value.contains('!');
     let equivalent = if ALLOW_LISTS.contains(&name) && !allows_all {
         USE_ADDRESS_LIST
+    } else if OPAQUE.contains(&name) || name.contains("snippet") {
+        USE_POLICY
     } else {
         GUARDS.iter().find(|(names, _)| names.contains(&name))?.1
     };
     let reason = format!(
-        "restricts access at another Ingress controller, and Culvert cannot apply it, so the paths of this Ingress are closed; {}",
+        "can restrict access at another Ingress controller, and Culvert cannot apply it, so the paths of this Ingress are closed; {}",
         guard::remedy(equivalent)
     );
     Some(Code::UnsupportedGuard.at(field(key), reason))

@@ -66,12 +66,11 @@ fn closed(cluster: &Cluster) -> Vec<String> {
 fn an_envoy_filter_closes_its_gateway_only_if_it_adds_a_guard_there() {
     let mut cases = Vec::from_iter(
         ["ext_authz", "oauth2", "jwt_authn", "basic_auth", "rbac"]
+            .into_iter()
+            .chain(["lua", "wasm", "golang", "dynamic_modules", "ext_proc"])
             .map(|filter| (adding(filter), UnsupportedGuard)),
     );
     cases.extend([
-        (adding("lua"), AccessMayOpen),
-        (adding("wasm"), AccessMayOpen),
-        (adding("golang"), AccessMayOpen),
         (adding("rbac") + ", match: {context: SIDECAR_INBOUND}", AccessMayOpen),
         (adding("jwt_authn").replace("INSERT_BEFORE", "MERGE"), AccessMayOpen),
         (adding("rbac").replace("INSERT_BEFORE", "REMOVE"), NoEffect),
@@ -140,7 +139,12 @@ fn an_annotation_that_restricts_access_closes_only_its_own_ingress() {
         (
             "traefik.ingress.kubernetes.io/router.middlewares",
             "shop-a@kubernetescrd",
-            Some(AccessMayOpen),
+            Some(UnsupportedGuard),
+        ),
+        (
+            "nginx.ingress.kubernetes.io/configuration-snippet",
+            "access_by_lua_block { check_key() }",
+            Some(UnsupportedGuard),
         ),
         (
             "nginx.ingress.kubernetes.io/whitelist-source-range",
@@ -185,6 +189,7 @@ fn only_its_own_annotation_opens_a_guard() {
     );
     for guard in [
         envoy_filter(OPERATOR, &adding("ext_authz")),
+        envoy_filter(OPERATOR, &adding("lua")),
         signed_plugin(),
         site,
     ] {

@@ -1,0 +1,217 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Whose ServiceEntries lead calls for an outside host elsewhere, and whose DestinationRules keep them from leaving in plaintext.
+
+use model::finding::Severity;
+
+use super::{Cluster, PUBLIC_ENTRIES, index_of, manifests};
+
+const HOST: &str = "pay.example.com";
+const HTTP: &str = "ports: [{name: http, number: 80, protocol: HTTP}]";
+
+fn entry(namespace: &str, metadata: &str, spec: &str) -> String {
+    format!(
+        "---\n{{apiVersion: networking.istio.io/v1, kind: ServiceEntry, metadata: {{name: pay, namespace: {namespace}, {metadata}}}, spec: {{{spec}}}}}\n"
+    )
+}
+
+fn plain(namespace: &str, metadata: &str) -> String {
+    entry(
+        namespace,
+        metadata,
+        &format!("hosts: [{HOST}], resolution: DNS, {HTTP}"),
+    )
+}
+
+fn mock(namespace: &str, metadata: &str) -> String {
+    let spec = format!(
+        "hosts: [{HOST}], resolution: STATIC, workloadSelector: {{labels: {{app: mock}}}}, {HTTP}"
+    );
+    entry(namespace, metadata, &spec)
+}
+
+fn rule(namespace: &str, spec: &str) -> String {
+    format!(
+        "---\n{{apiVersion: networking.istio.io/v1, kind: DestinationRule, metadata: {{name: pay, namespace: {namespace}}}, spec: {{{spec}}}}}\n"
+    )
+}
+
+fn tls(namespace: &str, mode: &str) -> String {
+    rule(
+        namespace,
+        &format!("host: {HOST}, trafficPolicy: {{tls: {{mode: {mode}}}}}"),
+    )
+}
+
+/// With the namespace `egress` listed.
+fn cluster(text: &str) -> Cluster {
+    let index =
+        index_of(|installation| installation.egress.entry_namespaces = vec!["egress".into()]);
+    Cluster::new(index, &manifests(text))
+}
+
+/// The namespaces of the entries that a client may get.
+fn seen_by(cluster: &Cluster, client: &str, host: &str) -> Vec<String> {
+    let store = cluster.store();
+    let visible = store.services_by_host(host).filter(|service| {
+        service.is_visible_to(Some(client)) && (service.canonical || *service.namespace == *client)
+    });
+    visible
+        .map(|service| service.namespace.to_string())
+        .collect()
+}
+
+#[test]
+fn a_tenants_entry_that_redirects_is_only_for_its_own_namespace() {
+    let dns = format!("hosts: [{HOST}], resolution: DNS");
+    for redirecting in [
+        mock("acme", ""),
+        plain("acme", "labels: {istio.io/use-waypoint: own}"),
+        entry(
+            "acme",
+            "",
+            &format!("{dns}, endpoints: [{{address: acme.example.com}}], {HTTP}"),
+        ),
+        entry(
+            "acme",
+            "",
+            &format!("{dns}, addresses: [192.0.2.1], {HTTP}"),
+        ),
+        entry(
+            "acme",
+            "",
+            &format!(
+                "{dns}, exportTo: ['.', shop], ports: [{{name: http, number: 80, targetPort: 81}}]"
+            ),
+        ),
+    ] {
+        let cluster = cluster(&redirecting);
+
+        assert_eq!(seen_by(&cluster, "acme", HOST), ["acme"], "{redirecting}");
+        assert_eq!(seen_by(&cluster, "shop", HOST), [""; 0], "{redirecting}");
+        let findings = format!("{:?}", cluster.index.findings_from(Severity::Info));
+        assert!(findings.contains("only clients in acme"), "{findings}");
+    }
+}
+
+#[test]
+fn a_tenants_range_with_a_waypoint_gets_no_other_namespaces_calls() {
+    let spec = format!("hosts: [{HOST}], addresses: [192.0.2.0/24], resolution: NONE, {HTTP}");
+    let store = cluster(&entry(
+        "acme",
+        "labels: {istio.io/use-waypoint: own}",
+        &spec,
+    ))
+    .store();
+    let is_found = |client| {
+        store
+            .find("", [192, 0, 2, 1].into(), Some(client))
+            .is_some()
+    };
+
+    assert_eq!(["acme", "shop"].map(is_found), [true, false]);
+}
+
+#[test]
+fn other_entries_stay_shared() {
+    let inside = "db.acme.svc.cluster.local";
+    for (objects, host, owner) in [
+        (plain("acme", ""), HOST, "acme"),
+        (mock("egress", ""), HOST, "egress"),
+        (mock("istio-system", ""), HOST, "istio-system"),
+        (mock("acme", "") + PUBLIC_ENTRIES, HOST, "acme"),
+        (mock("acme", "").replace(HOST, inside), inside, "acme"),
+    ] {
+        assert_eq!(
+            seen_by(&cluster(&objects), "shop", host),
+            [owner],
+            "{objects}"
+        );
+    }
+}
+
+#[test]
+fn a_listed_namespace_keeps_its_host_from_a_tenants_older_entry() {
+    let older = plain("acme", "creationTimestamp: '2001-01-01T00:00:00Z'");
+    let newer = mock("egress", "creationTimestamp: '2002-01-01T00:00:00Z'");
+
+    assert_eq!(
+        seen_by(&cluster(&(older + &newer)), "shop", HOST),
+        ["egress"]
+    );
+}
+
+#[test]
+fn plaintext_is_forbidden_where_a_sidecar_would_originate_tls() {
+    let with = |extra: &str| {
+        rule(
+            "egress",
+            &format!("host: {HOST}, {extra}, trafficPolicy: {{tls: {{mode: SIMPLE}}}}"),
+        )
+    };
+    let other_port = rule(
+        "egress",
+        &format!(
+            "host: {HOST}, trafficPolicy: {{portLevelSettings: [{{port: {{number: 443}}, tls: {{mode: SIMPLE}}}}]}}"
+        ),
+    );
+    let route = format!(
+        "---\n{{apiVersion: networking.istio.io/v1, kind: VirtualService, metadata: {{name: pay, namespace: egress}}, \
+         spec: {{hosts: [{HOST}], http: [{{route: [{{destination: {{host: {HOST}, port: {{number: 443}}}}}}]}}]}}}}\n"
+    );
+    let wildcard = rule(
+        "shop",
+        "host: '*.example.com', trafficPolicy: {tls: {mode: SIMPLE}}",
+    );
+    for (owner, objects, expected) in [
+        (
+            "egress",
+            tls("egress", "SIMPLE"),
+            &["egress", "shop", "acme"][..],
+        ),
+        (
+            "egress",
+            tls("istio-system", "SIMPLE"),
+            &["egress", "shop", "acme"],
+        ),
+        ("egress", tls("egress", "ISTIO_MUTUAL"), &[]),
+        (
+            "egress",
+            tls("egress", "SIMPLE") + &tls("shop", "DISABLE"),
+            &["egress", "acme"],
+        ),
+        ("egress", tls("shop", "SIMPLE"), &["shop"]),
+        ("egress", wildcard, &["shop"]),
+        ("egress", with("exportTo: [shop]"), &["shop"]),
+        (
+            "egress",
+            with("workloadSelector: {matchLabels: {app: client}}"),
+            &["egress"],
+        ),
+        ("egress", other_port.clone(), &[]),
+        ("egress", other_port + &route, &["egress", "shop", "acme"]),
+        // A tenant does not close a host for others.
+        ("acme", tls("acme", "SIMPLE"), &["acme"]),
+    ] {
+        let store = cluster(&(plain(owner, "") + &objects)).store();
+        let service = store.service(owner, HOST).unwrap();
+        let clients = ["egress", "shop", "acme"].into_iter();
+        let refused =
+            Vec::from_iter(clients.filter(|client| service.tls_rule(client, 80).is_some()));
+
+        assert_eq!(refused, expected, "{objects}");
+    }
+}
+
+#[test]
+fn a_client_may_start_tls_itself_on_a_port_that_is_declared_so() {
+    let spec = format!(
+        "hosts: [{HOST}], resolution: DNS, ports: [{{name: a, number: 443, protocol: HTTPS}}, {{name: b, number: 6379, protocol: TCP}}]"
+    );
+    let store = cluster(&(entry("shop", "", &spec) + &tls("shop", "SIMPLE"))).store();
+    let service = store.service("shop", HOST).unwrap();
+
+    assert_eq!(
+        [443, 6379].map(|port| service.tls_rule("shop", port)),
+        [None, Some("shop/pay")]
+    );
+}
