@@ -74,11 +74,22 @@ impl Call {
         };
         let addressed = store.service_by_vip(&client.network, self.original.ip(), namespace);
         let port = self.original.port();
-        let check = |service: &Arc<Service>| {
+        let check_port = |service: &Arc<Service>, port| {
             Some(MissingTls {
                 rule: service.tls_rule(&client.namespace, port)?.to_owned(),
                 host: Arc::clone(&service.hostname),
                 port,
+            })
+        };
+        let check = |service: &Arc<Service>| check_port(service, port);
+        // The clients of a headless Service dial its endpoints.
+        let headless = || {
+            let endpoint = store.workload_by_ip(&client.network, self.original.ip())?;
+            endpoint.services.iter().find_map(|member| {
+                let service = store.service(&member.service.namespace, &member.service.hostname);
+                let service = service.filter(|it| it.vips.is_empty() && it.entry.is_none())?;
+                let mut ports = member.ports.iter().filter(|(_, target)| *target == port);
+                ports.find_map(|(own, _)| check_port(service, own))
             })
         };
         match addressed {
@@ -86,7 +97,8 @@ impl Call {
             // A range may hold many hosts.
             _ => addressed
                 .and_then(check)
-                .or_else(|| named().and_then(check)),
+                .or_else(|| named().and_then(check))
+                .or_else(headless),
         }
     }
 

@@ -109,7 +109,7 @@ codes! {
     WaypointUnavailable: Error, "", "The label istio.io/use-waypoint names no waypoint that serves this traffic",
         "Correct the label, run `ambient waypoint apply`, or set the Gateway's istio.io/waypoint-for label or allowedRoutes";
     NoWaypoint: Warning, "", "No waypoint applies a route, a traffic policy or an L7 policy",
-        "Label the Service or its Namespace with istio.io/use-waypoint, and keep the object in that namespace";
+        "Label the Service, the ServiceEntry or its Namespace with istio.io/use-waypoint, and keep the object in that namespace";
     NoEffect: Warning, "IST0107 IST0108 IST0167", "A label, an annotation, a field or a kind has no effect",
         "Move, correct or remove it as the message says";
     NoMatchingWorkload: Warning, "IST0101 IST0127 IST0173", "A selector or a subset that is in use matches no pod",

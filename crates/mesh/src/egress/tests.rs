@@ -319,3 +319,36 @@ fn a_host_without_an_address_of_its_own_requires_tls_by_its_name() {
     assert_eq!(rule("plain.example.com"), None);
     assert_eq!(rule("example.org"), None);
 }
+
+#[test]
+fn the_endpoints_of_a_headless_service_require_its_tls() {
+    let required = crate::service::RequiredTls {
+        namespace: String::new(),
+        ports: vec![80],
+        rule: "bank/tls".into(),
+    };
+    let headless = Service {
+        entry: None,
+        ports: Ports::from_iter([(80, 443)]),
+        required_tls: [required].into(),
+        ..entry("bank", "db.bank.svc.cluster.local")
+    };
+    let rule = |service: Service, to: &str| {
+        let mut endpoint = workload("c//Pod/bank/db", "192.0.2.1");
+        endpoint.services = [Membership {
+            service: service.key(),
+            ports: service.ports.clone(),
+        }]
+        .into();
+        let mut store = store_of([service]);
+        store.upsert_workload(endpoint);
+
+        let client = workload("c//Pod/shop/client", "10.0.0.1");
+        let missing = plain(to, to).missing_tls(&store, &client, || None);
+        missing.map(|missing| missing.rule)
+    };
+
+    assert_eq!(rule(headless.clone(), HOST).as_deref(), Some("bank/tls"));
+    assert_eq!(rule(headless.clone(), "192.0.2.1:9090"), None);
+    assert_eq!(rule(at("10.96.0.1", headless), HOST), None);
+}

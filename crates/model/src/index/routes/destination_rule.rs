@@ -225,10 +225,13 @@ impl Derivation for DestinationRuleStatus {
             .filter(|_| !rule.selects_clients)
             .and_then(|host| check_host_used(state, host));
         if let Some(unapplied) = &mut unapplied
-            && !unapplied.is_unknown()
             && rule.forbids_any_plaintext()
         {
-            unapplied.message += ", and ztunnel refuses plaintext where it asks for TLS";
+            unapplied.message += if unapplied.has_service {
+                ", and ztunnel refuses plaintext where it asks for TLS"
+            } else {
+                ", and calls leave without its TLS until the real host has a ServiceEntry and this rule names it"
+            };
         }
         let condition = amend_condition(validity, "spec.host", unapplied.as_slice(), 1);
         Some(Derived {

@@ -19,6 +19,8 @@ const MAX_CLAIMANTS: usize = 16;
 pub(crate) struct UnappliedHost {
     reason: &'static str,
     pub(crate) message: String,
+    /// Whether ztunnels know a service with this host.
+    pub(crate) has_service: bool,
 }
 
 impl UnappliedHost {
@@ -26,6 +28,7 @@ impl UnappliedHost {
         Self {
             reason: "TooManyRoutes",
             message,
+            has_service: true,
         }
     }
 
@@ -95,7 +98,11 @@ pub(crate) fn check_host(
             ),
         ),
     };
-    Some(UnappliedHost { reason, message })
+    Some(UnappliedHost {
+        reason,
+        message,
+        has_service: exists,
+    })
 }
 
 /// Whether clients reach a Service under this name, although no proxy knows it. Knative writes such hosts for sidecars.
