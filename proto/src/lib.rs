@@ -80,6 +80,8 @@ pub const PEER_AUTHENTICATION_PREFIX: &str = "converted_peer_authentication_";
 /// The name of the policy that closes the pods which a RequestAuthentication with a required token selects is this, followed by
 /// that object's name.
 pub const REQUIRED_TOKEN_PREFIX: &str = "culvert_required_token_";
+/// The same for the pods that an EnvoyFilter with a guard selects.
+pub const ENVOY_FILTER_PREFIX: &str = "culvert_envoy_filter_";
 /// The name of a Service's [`security::Guard`] is this, followed by the Service's name.
 pub const GUARD_PREFIX: &str = "culvert_guard_";
 /// The name of the resource that carries an AuthorizationPolicy for guards is this, followed by that object's name.

@@ -24,6 +24,8 @@ pub fn policy_object(key: &str) -> Option<ObjectRef> {
         (PEER_AUTHENTICATION, name)
     } else if let Some(name) = name.strip_prefix(REQUIRED_TOKEN_PREFIX) {
         ("RequestAuthentication", name)
+    } else if let Some(name) = name.strip_prefix(proto::ENVOY_FILTER_PREFIX) {
+        ("EnvoyFilter", name)
     } else if let Some(name) = name.strip_prefix(proto::GUARD_PREFIX) {
         ("Service", name)
     } else if let Some(name) = name.strip_prefix(proto::WHOLE_POLICY_PREFIX) {

@@ -5,6 +5,7 @@
 //! The traffic of an invalid fail-closed plugin is blocked.
 
 pub(crate) mod chain;
+mod closed_pods;
 pub(crate) mod load_state;
 mod placement;
 pub(crate) mod plugin;

@@ -10,6 +10,7 @@ use kinds::{Kind, ObjectKey};
 use prost::Message as _;
 use proto::waypoint as wire;
 
+use super::closed_pods::ClosedPods;
 use super::load_state::loaded_condition;
 use crate::finding::Code;
 use crate::index::budget::Item;
@@ -42,6 +43,7 @@ pub(crate) struct PluginObjects {
     by_namespace: Links<Arc<str>, PluginId>,
     pub(crate) gateway_scopes: ScopeIndex<PluginId>,
     by_target: Links<TargetKey, PluginId>,
+    pub(crate) closed_pods: ClosedPods,
     /// The newest plugin that is run, with its creation time, of each namespace that exceeds [`MAX_PLUGINS`].
     last_admitted: Table<Arc<str>, (Option<i64>, PluginId)>,
 }
@@ -110,6 +112,13 @@ impl Component for PluginObjects {
                 .and_then(|object| envoy_filter::as_plugin(object, root)),
             _ => change.parse(|object| wasm_plugin::parse_extension(object, root)),
         };
+        if change.kind == Kind::EnvoyFilter {
+            let labels = change
+                .object::<kinds::EnvoyFilter>()
+                .and_then(|object| envoy_filter::closed_pods(object));
+            self.closed_pods
+                .set(change.name, labels.as_ref(), change.work);
+        }
         if self.get(&id) == after.as_ref() {
             return;
         }

@@ -319,8 +319,14 @@ pub(crate) fn selecting_policies<'s>(
     labels: &'s Labels,
 ) -> impl Iterator<Item = &'s NamespacedName> {
     let selectors = &state.policy.authorizations.selectors;
+    let closed = &state.plugins.objects.closed_pods.selectors;
     policy_namespaces(state, namespace)
-        .flat_map(|namespace| selectors.selecting(namespace, labels))
+        .flat_map(move |namespace| {
+            let selecting = selectors.selecting(namespace, labels);
+            selecting
+                .into_iter()
+                .chain(closed.selecting(namespace, labels))
+        })
         .chain(closing_policies(state, namespace, labels))
 }
 

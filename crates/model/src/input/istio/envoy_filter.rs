@@ -13,7 +13,7 @@ use crate::finding::{Code, Finding};
 use crate::input::guard::{
     self, USE_ADDRESS_LIST, USE_EXT_AUTHZ, USE_JWT, USE_OAUTH2_PROXY, USE_PLUGIN,
 };
-use crate::object::{Problem, namespace_of};
+use crate::object::{Labels, Problem, namespace_of};
 
 /// One of Envoy's filters.
 #[derive(Debug)]
@@ -75,11 +75,21 @@ struct FilterUse {
     filter: &'static Filter,
     position: Position,
     is_for_sidecars: bool,
+    /// Whether it would see the calls to the pods of a `workloadSelector`.
+    is_for_selected_servers: bool,
 }
 
 impl FilterUse {
-    fn closes(&self) -> bool {
-        self.filter.is_guard && self.position != Position::Settings && !self.is_for_sidecars
+    fn adds_guard(&self) -> bool {
+        self.filter.is_guard && self.position != Position::Settings
+    }
+
+    fn closes_proxies(&self) -> bool {
+        self.adds_guard() && !self.is_for_sidecars
+    }
+
+    fn closes_pods(&self) -> bool {
+        self.adds_guard() && self.is_for_selected_servers
     }
 
     fn finding(&self) -> Finding {
@@ -87,7 +97,7 @@ impl FilterUse {
             name, equivalent, ..
         } = self.filter;
         let field = format!("spec.configPatches[{}]", self.patch);
-        if !self.closes() {
+        if !self.closes_proxies() && !self.closes_pods() {
             let place = if self.is_for_sidecars {
                 " for sidecars"
             } else {
@@ -99,8 +109,15 @@ impl FilterUse {
                 equivalent,
             );
         }
+        let effect = match (self.closes_proxies(), self.closes_pods()) {
+            (true, true) => "the gateways and mesh pods that it selects are closed",
+            (false, _) => "the mesh pods that it selects are closed",
+            (true, false) => {
+                "the gateways and waypoints that it applies to are closed, and any other pod is unprotected"
+            }
+        };
         let reason = format!(
-            "adds Envoy's {name} filter, which Culvert cannot run, so the gateways and waypoints that it applies to are closed, and any other pod is unprotected; {}",
+            "adds Envoy's {name} filter, which Culvert cannot run, so {effect}; {}",
             guard::remedy(equivalent)
         );
         Code::UnsupportedGuard.at(field, reason)
@@ -115,10 +132,32 @@ pub(crate) fn findings(object: &EnvoyFilter) -> Vec<Finding> {
     findings
 }
 
-/// `None` if it closes nothing. A patch's `match` names parts of Envoy's configuration, so all ports and hosts are closed.
+/// The labels of the pods that it closes, whose sidecars would have run its guard.
+pub(crate) fn closed_pods(object: &EnvoyFilter) -> Option<Labels> {
+    let closes = filter_uses(object).iter().any(FilterUse::closes_pods);
+    closes.then(|| selected_labels(object))?
+}
+
+fn selected_labels(object: &EnvoyFilter) -> Option<Labels> {
+    let scope = gateway_scope(selector(object).as_ref(), (None, &[]))?;
+    scope.selector().cloned()
+}
+
+fn selector(object: &EnvoyFilter) -> Option<Selector> {
+    let labels = object.spec["workloadSelector"]["labels"].as_object()?;
+    Some(Selector {
+        match_labels: labels
+            .iter()
+            .filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())))
+            .collect(),
+        ..Selector::default()
+    })
+}
+
+/// `None` if it closes no proxy. A patch's `match` names parts of Envoy's configuration, so all ports and hosts are closed.
 pub(crate) fn as_plugin(object: &EnvoyFilter, root_namespace: &str) -> Option<Plugin> {
     let mut guards = filter_uses(object);
-    guards.retain(FilterUse::closes);
+    guards.retain(FilterUse::closes_proxies);
     let Finding { field, reason, .. } = guards.first()?.finding();
     let is_network = guards
         .iter()
@@ -136,19 +175,10 @@ pub(crate) fn as_plugin(object: &EnvoyFilter, root_namespace: &str) -> Option<Pl
     if references.iter().any(|reference| reference.name.is_empty()) {
         targets.push(Target::namespace(namespace));
     }
-    let selector = object.spec["workloadSelector"]["labels"]
-        .as_object()
-        .map(|labels| Selector {
-            match_labels: labels
-                .iter()
-                .filter_map(|(key, value)| Some((key.clone(), value.as_str()?.to_owned())))
-                .collect(),
-            ..Selector::default()
-        });
 
     Some(Plugin {
         targets,
-        scope: gateway_scope(selector.as_ref(), (None, &references)),
+        scope: gateway_scope(selector(object).as_ref(), (None, &references)),
         ports: Some(Vec::new()),
         gateway_ports: Some(Vec::new()),
         phase: wire::plugin_reference::Phase::Authn,
@@ -183,6 +213,7 @@ fn filter_uses(object: &EnvoyFilter) -> Vec<FilterUse> {
 
     // Istio's waypoints take the patches of a sidecar's contexts too.
     let is_targeted = !target_refs(object).is_empty();
+    let has_selector = selected_labels(object).is_some();
     for (index, patch) in object.spec["configPatches"]
         .as_array()
         .into_iter()
@@ -202,7 +233,10 @@ fn filter_uses(object: &EnvoyFilter) -> Vec<FilterUse> {
             (_, "NETWORK_FILTER") => Position::Added(wire::PluginType::Network),
             _ => Position::Settings,
         };
-        let is_for_sidecars = !is_targeted && text("/match/context").starts_with("SIDECAR_");
+        let context = text("/match/context");
+        let is_for_sidecars = !is_targeted && context.starts_with("SIDECAR_");
+        let is_for_selected_servers =
+            has_selector && !matches!(context, "GATEWAY" | "SIDECAR_OUTBOUND");
         search(
             "",
             &patch["patch"]["value"],
@@ -213,6 +247,7 @@ fn filter_uses(object: &EnvoyFilter) -> Vec<FilterUse> {
                     filter,
                     position,
                     is_for_sidecars,
+                    is_for_selected_servers,
                 });
             },
         );

@@ -71,7 +71,7 @@ fn an_envoy_filter_closes_its_gateway_only_if_it_adds_a_guard_there() {
             .map(|filter| (adding(filter), UnsupportedGuard)),
     );
     cases.extend([
-        (adding("rbac") + ", match: {context: SIDECAR_INBOUND}", AccessMayOpen),
+        (adding("rbac") + ", match: {context: SIDECAR_OUTBOUND}", AccessMayOpen),
         (adding("jwt_authn").replace("INSERT_BEFORE", "MERGE"), AccessMayOpen),
         (adding("rbac").replace("INSERT_BEFORE", "REMOVE"), NoEffect),
         (adding("compressor") + ", match: {listener: {filterChain: {filter: {subFilter: {name: envoy.filters.http.rbac}}}}}", NoEffect),
@@ -267,5 +267,40 @@ fn a_wider_path_gets_no_request_that_the_guards_own_controller_would_check() {
             Some("acme"),
             "{guarded}"
         );
+    }
+}
+
+#[test]
+fn a_guard_for_the_sidecars_of_selected_pods_closes_those_pods() {
+    let pod = json!({"apiVersion": "v1", "kind": "Pod", "metadata": {"name": "web", "namespace": "acme", "labels": {"app": "web"}},
+        "spec": {"nodeName": "a"}, "status": {"phase": "Running", "podIP": "10.9.9.9"}});
+    let filter = |namespace, context: &str, app: &str| {
+        let patch = format!("{}, match: {{context: {context}}}", adding("lua"));
+        let mut filter = envoy_filter(namespace, &patch);
+        filter["spec"]["workloadSelector"]["labels"] = json!({"app": app});
+        filter
+    };
+    let is_closed = |cluster: &Cluster| {
+        let store = cluster.store();
+        let pod = store.workload_by_ip("", [10, 9, 9, 9].into());
+        let sent = cluster.names(ResourceType::Authorization);
+        let mut listed = pod.expect("the pod").authorization_policies.iter();
+        listed.any(|name| name.contains(proto::ENVOY_FILTER_PREFIX) && sent.contains(&&**name))
+    };
+
+    for (filter, expected) in [
+        (filter("acme", "SIDECAR_INBOUND", "web"), true),
+        (filter("acme", "ANY", "web"), true),
+        (filter(OPERATOR, "SIDECAR_INBOUND", "web"), true),
+        (filter("acme", "SIDECAR_INBOUND", "other"), false),
+        (filter("acme", "SIDECAR_OUTBOUND", "web"), false),
+        (filter("acme", "GATEWAY", "web"), false),
+        (filter("shop", "SIDECAR_INBOUND", "web"), false),
+    ] {
+        let mut cluster = cluster(&[pod.clone(), filter.clone()]);
+        assert_eq!(is_closed(&cluster), expected, "{filter}");
+
+        cluster.apply(&[annotated(filter, "culvert.io/ignore-guard", "true")]);
+        assert!(!is_closed(&cluster));
     }
 }
