@@ -84,3 +84,8 @@ apiVersion: networking.istio.io/v1
 kind: ServiceEntry
 metadata: {name: misspelt, namespace: acme}
 spec: {hosts: [misspelt.example.com], exportto: ["."]}
+---
+apiVersion: v1
+kind: ConfigMap
+metadata: {name: istio, namespace: istio-system}
+data: {mesh: "serviceEntryVisibility: {defaultVisibility: PUBLIC}"}

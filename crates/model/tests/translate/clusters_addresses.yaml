@@ -4,7 +4,7 @@
 apiVersion: v1
 kind: ConfigMap
 metadata: {name: istio, namespace: istio-system}
-data: {mesh: "discoverySelectors: [{matchLabels: {team: acme}}]"}
+data: {mesh: "{discoverySelectors: [{matchLabels: {team: acme}}], serviceEntryVisibility: {defaultVisibility: PUBLIC}}"}
 ---
 apiVersion: v1
 kind: Namespace

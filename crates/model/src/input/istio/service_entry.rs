@@ -129,8 +129,10 @@ impl ServiceEntry {
     /// Whether a call can end at another address or port than it would without the entry.
     pub(crate) fn changes_destination(&self) -> bool {
         let keeps_port = |port: &ServicePort| port.target == TargetPort::Number(port.port);
+        let is_single = |vip: &IpNet| vip.prefix_len() == vip.max_prefix_len();
         let keeps_address = match self.resolution {
-            Resolution::Passthrough => true,
+            // DNS capture answers with the single addresses.
+            Resolution::Passthrough => !self.vips.iter().any(is_single),
             Resolution::Dns | Resolution::DynamicDns => {
                 self.vips.is_empty() && self.ports.iter().all(keeps_port)
             }

@@ -69,6 +69,16 @@ fn a_tenants_entry_that_redirects_is_only_for_its_own_namespace() {
         entry(
             "acme",
             "",
+            &format!("hosts: [{HOST}], addresses: [192.0.2.1], resolution: NONE, {HTTP}"),
+        ),
+        entry(
+            "acme",
+            "",
+            &format!("hosts: [{HOST}], addresses: [192.0.2.0/24, 192.0.2.1/32], {HTTP}"),
+        ),
+        entry(
+            "acme",
+            "",
             &format!("{dns}, endpoints: [{{address: acme.example.com}}], {HTTP}"),
         ),
         entry(
@@ -214,4 +224,25 @@ fn a_client_may_start_tls_itself_on_a_port_that_is_declared_so() {
         [443, 6379].map(|port| service.tls_rule("shop", port)),
         [None, Some("shop/pay")]
     );
+}
+
+#[test]
+fn an_outbound_policy_that_cannot_be_read_denies() {
+    for (policy, denies) in [
+        ("{mode: registry_only}", true),
+        ("{mod: REGISTRY_ONLY}", true),
+        ("REGISTRY_ONLY", true),
+        ("{mode: ALLOW_ANY}", false),
+        ("{mode: ALLOW_ANY_DYNAMIC_DNS}", false),
+    ] {
+        let store = cluster(&format!(
+            "{{apiVersion: v1, kind: ConfigMap, metadata: {{name: istio, namespace: istio-system}}, data: {{mesh: 'outboundTrafficPolicy: {policy}'}}}}
+---
+{{apiVersion: v1, kind: Pod, metadata: {{name: web, namespace: shop, annotations: {{ambient.istio.io/redirection: enabled}}}}, spec: {{nodeName: a}}, status: {{phase: Running, podIP: 10.9.9.9}}}}"
+        ))
+        .store();
+
+        let pod = store.workload_by_ip("", [10, 9, 9, 9].into());
+        assert_eq!(pod.expect("the pod").egress.is_some(), denies, "{policy}");
+    }
 }

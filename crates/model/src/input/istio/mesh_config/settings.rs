@@ -180,9 +180,8 @@ pub(super) fn parse(top: Keys, proxy: Keys) -> Settings {
         "/dev/stdout" => Ok(()),
         _ => Err("waypoints log only to /dev/stdout".to_owned()),
     });
-    let outbound: OutboundTrafficPolicy = reader.take("outboundTrafficPolicy").unwrap_or_default();
     let mut settings = Settings {
-        is_registry_only: outbound.mode == OutboundMode::RegistryOnly,
+        is_registry_only: reader.outbound_mode() == OutboundMode::RegistryOnly,
         trust_domain,
         root_namespace,
         default_providers: reader.take("defaultProviders").unwrap_or_default(),
@@ -245,6 +244,24 @@ impl KeyReader {
         parse(&text)
             .map_err(|reason| self.ignore(key, &reason))
             .ok()
+    }
+
+    /// A policy that cannot be read denies, unless its mode is one of those that allow.
+    fn outbound_mode(&mut self) -> OutboundMode {
+        const KEY: &str = "outboundTrafficPolicy";
+
+        let allows = |mode: &str| mode.starts_with("ALLOW_ANY");
+        let denies = |policy: &Value| !policy["mode"].as_str().is_some_and(allows);
+        if let Some(policy) = self.keys.get(KEY).filter(|policy| denies(policy))
+            && let Err(error) = OutboundTrafficPolicy::deserialize(policy)
+        {
+            self.keys.remove(KEY);
+            let reason = format!("{error}; REGISTRY_ONLY applies");
+            self.problems.push(Problem::new(field(KEY), reason));
+            return OutboundMode::RegistryOnly;
+        }
+        let policy: OutboundTrafficPolicy = self.take(KEY).unwrap_or_default();
+        policy.mode
     }
 
     /// The key exists only to forbid, so a misspelt key or value forbids.
