@@ -2,7 +2,7 @@
 # a metric that has none needs a note.
 
 # String literals that only look like metric names.
-not_metrics: [culvert_health, culvert_host, culvert_vxlan, culvert_net, culvert_require_waypoint, culvert_required_token_, culvert_guard_, culvert_whole_, istio_converted_static_strict, istio_version, istiod_lite]
+not_metrics: [culvert_health, culvert_host, culvert_vxlan, culvert_net, culvert_require_waypoint, culvert_required_token_, culvert_envoy_filter_, culvert_guard_, culvert_whole_, istio_converted_static_strict, istio_version, istiod_lite]
 
 sections:
 - title: All programs
