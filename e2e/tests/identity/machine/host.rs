@@ -185,7 +185,13 @@ fn keeps_its_routes_and_reports_conflicts(machine: &mut Machine) -> Result<()> {
     machine.stop()?;
     let apply = machine.unit("ExecStartPre")?;
     let redirect = apply.trim_start_matches('+').trim_end_matches(" apply");
-    let routing = || shell("ip rule; ip route show table all | grep -v '::'; nft list tables");
+    let routing = || {
+        eventually("the watch has dropped its copies", HANG_TIMEOUT, || {
+            let found = shell("ip rule; ip route show table all | grep -v '::'; nft list tables")?;
+            ensure!(!found.contains("culvert-watch"), "{found}");
+            Ok(found)
+        })
+    };
     shell(&format!(
         "{redirect} remove; ip route add default dev eth0 table 100; ip route add local default dev lo table 100 metric 7"
     ))?;
