@@ -187,7 +187,10 @@ pub async fn run(config: Config, logs: Logs) -> anyhow::Result<()> {
         HotRestart::start(&config, routes, predecessors, &readiness, &admin_drain).await?;
 
     let mut handlers = xds_handlers(&mesh, &certificates, &recorder, demand);
-    handlers.extend(pushed_lists.map(|lists| Box::new(lists) as _));
+    if let Some(lists) = pushed_lists {
+        // The first request is answered first, so the lists arrive before the sync that makes the proxy ready.
+        handlers.insert(0, Box::new(lists));
+    }
     let plane = config.xds.clone().map(ControlPlane::new).transpose();
     let synced = plane.context("XDS_ADDRESS")?.map(|plane| {
         let plane = match &dedicated {

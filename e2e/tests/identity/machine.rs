@@ -431,7 +431,9 @@ fn serves_with_its_stored_configuration(machine: &mut Machine) -> Result<()> {
     let mut server = lab().exec_command("resolver", &["serve", &format!("echo={ECHO}")]);
     let _server = Process(server.spawn()?);
     eventually("the server and the stored policies", HANG_TIMEOUT, || {
-        ensure!(machine.has_stored("db-no-stranger")? && machine.has_stored("static_strict")?);
+        for name in ["db-no-stranger", "static_strict", "ca-crl.pem"] {
+            ensure!(machine.has_stored(name)?, "{name}");
+        }
         echo(HOST, outside)
     })?;
     let metadata = fs::metadata(machine.stored_config())?;

@@ -178,7 +178,9 @@ fn serves_a_container(machine: &Machine) -> Result<()> {
             },
         )?;
     }
-    shell("nft delete table ip containers; ip link delete bridge0").map(drop)
+    // A namespace ends some time after its last process, and its interface's route with it.
+    shell("nft delete table ip containers; for link in bridge0 veth9; do ip link delete $link; done; ip link delete veth8 || true")
+        .map(drop)
 }
 
 fn keeps_its_routes_and_reports_conflicts(machine: &mut Machine) -> Result<()> {

@@ -78,7 +78,8 @@ pub(super) fn restores_its_capture(machine: &Machine) -> Result<Process> {
     ] {
         shell(change)?;
         eventually(change, HANG_TIMEOUT, || {
-            ensure!(state()? == before);
+            let now = state()?;
+            ensure!(now == before, "{now}\nbefore: {before}");
             Ok(())
         })?;
     }
@@ -93,7 +94,8 @@ pub(super) fn restores_its_capture(machine: &Machine) -> Result<Process> {
     echo("shop/client", own(ECHO))?;
     shell("pkill -CONT -f '^[^ ]*redirect machine watch'")?;
     eventually("the repair", HANG_TIMEOUT, || {
-        ensure!(state()? == before);
+        let now = state()?;
+        ensure!(now == before, "{now}\nbefore: {before}");
         Ok(())
     })?;
     Ok(watch)
