@@ -46,9 +46,10 @@ impl<T: Display> Takeover<T> {
             winner,
             loser,
         } = self;
-        let takes = Problem::new(winner.field, format!("takes {what} from {}", loser.object));
+        let keeps = format!("has {what}, which {} declares too", loser.object);
+        let keeps = Problem::new(winner.field, keeps);
         let loses = Problem::new(loser.field, format!("loses {what} to {}", winner.object));
-        add_finding(findings, Code::TakenOver, winner.object, takes);
+        add_finding(findings, Code::TakenOver, winner.object, keeps);
         add_finding(findings, Code::TakenOver, loser.object, loses);
     }
 }

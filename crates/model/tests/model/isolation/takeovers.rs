@@ -49,7 +49,7 @@ fn an_older_entry_takes_an_address_only_if_entries_are_public() {
     assert_eq!(
         takeovers(&[&older, &machine, super::PUBLIC_ENTRIES]),
         [
-            "ServiceEntry shop/old: spec.addresses: takes the address 192.0.2.9 from WorkloadEntry bank/vm",
+            "ServiceEntry shop/old: spec.addresses: has the address 192.0.2.9, which WorkloadEntry bank/vm declares too",
             "WorkloadEntry bank/vm: spec.address: loses the address 192.0.2.9 to ServiceEntry shop/old",
         ]
     );
@@ -68,7 +68,7 @@ fn a_tenants_entry_takes_an_authorizer_that_names_no_namespace() {
         takeovers(&[&config("login.example"), &tenants]),
         [
             "ConfigMap istio-system/istio: data.mesh.extensionProviders: loses the calls to the provider \"login\" at login.example to ServiceEntry shop/login",
-            "ServiceEntry shop/login: spec.hosts: takes the calls to the provider \"login\" at login.example from ConfigMap istio-system/istio",
+            "ServiceEntry shop/login: spec.hosts: has the calls to the provider \"login\" at login.example, which ConfigMap istio-system/istio declares too",
         ]
     );
 
@@ -106,7 +106,7 @@ fn a_listener_set_takes_the_host_of_a_route_at_a_wildcard() {
         takeovers(&[&gateway, &route, &set("shop/set", "bank.example")]),
         [
             "HTTPRoute bank/site: spec.hostnames: loses the host bank.example on port 80 of edge/shared to ListenerSet shop/set",
-            "ListenerSet shop/set: spec.listeners[0].hostname: takes the host bank.example on port 80 of edge/shared from HTTPRoute bank/site",
+            "ListenerSet shop/set: spec.listeners[0].hostname: has the host bank.example on port 80 of edge/shared, which HTTPRoute bank/site declares too",
         ]
     );
 
@@ -155,7 +155,7 @@ fn an_older_istio_gateway_takes_the_host_of_a_virtual_service() {
         panic!("{found:?}");
     };
     assert!(
-        winner.contains("shop/old: spec.servers: takes the host bank.example on port 80"),
+        winner.contains("shop/old: spec.servers: has the host bank.example on port 80"),
         "{winner}"
     );
     assert!(
