@@ -184,6 +184,10 @@ pub enum RouteError {
         "{0} is in the cluster's range for Services, but the control plane has announced no Service with that address"
     )]
     UnknownService(IpAddr),
+    #[error(
+        "{0} claims the address for its waypoint, but its namespace is not in egress.serviceEntryNamespaces"
+    )]
+    PrivateWaypoint(Arc<str>),
     #[error(transparent)]
     MissingTls(#[from] mesh::egress::MissingTls),
     #[error("service {service} cannot take the connection: {reason}")]
@@ -356,6 +360,10 @@ fn to_endpoint(
         && let Some(waypoint) = &upstream.workload.waypoint
         && !is_waypoint(store, waypoint, input)
     {
+        let workload = &upstream.workload;
+        if workload.private_waypoint && workload.namespace != input.source.namespace {
+            return Err(RouteError::PrivateWaypoint(Arc::clone(&workload.uid)));
+        }
         return through_waypoint(store, input, waypoint, upstream.service, rng);
     }
     to_workload(input, upstream, addressed)

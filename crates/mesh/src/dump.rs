@@ -135,6 +135,8 @@ struct WorkloadDump<'a> {
     #[serde(skip_serializing_if = "is_default")]
     udp_tunnel: bool,
     #[serde(skip_serializing_if = "is_default")]
+    private_waypoint: bool,
+    #[serde(skip_serializing_if = "is_default")]
     draining: bool,
     #[serde(skip_serializing_if = "Option::is_none")]
     exclusions: Option<&'a crate::workload::Exclusions>,
@@ -194,6 +196,7 @@ impl Serialize for Workload {
             canonical_revision: &self.canonical_revision,
             native_tunnel: self.native_tunnel,
             udp_tunnel: self.udp_tunnel,
+            private_waypoint: self.private_waypoint,
             draining: self.draining,
             exclusions: self.exclusions.as_deref(),
             service_ranges: &self.service_ranges,

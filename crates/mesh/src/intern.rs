@@ -100,6 +100,7 @@ impl Interner {
             network_policy,
             peer_authentication: _,
             udp_tunnel: _,
+            private_waypoint: _,
             draining: _,
             proxy_role: _,
             udp_services: _,

@@ -108,6 +108,8 @@ pub struct WorkloadTemplate {
     pub peer_authentication: Option<Arc<str>>,
     /// Whether its UDP is captured, so that it accepts CONNECT-UDP.
     pub udp_tunnel: bool,
+    /// Its address may be an outside host's, so its waypoint must get no calls from other namespaces.
+    pub private_waypoint: bool,
     /// Whether it is being deleted but still serves. It keeps its UDP flows, and gets new traffic while no endpoint is ready.
     pub draining: bool,
     /// Set if it is a waypoint or a gateway.
@@ -179,6 +181,7 @@ impl Workload {
             network_policy: None,
             peer_authentication: None,
             udp_tunnel: false,
+            private_waypoint: false,
             draining: false,
             proxy_role: None,
             udp_services: Box::default(),

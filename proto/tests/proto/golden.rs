@@ -105,6 +105,7 @@ fn workload_workload() {
             udp_tunnel: false,
             proxy_role: 0,
             service_ranges: Vec::new(),
+            private_waypoint: false,
             draining: false,
             exclusions: None,
             egress: None,

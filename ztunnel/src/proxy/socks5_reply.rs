@@ -100,6 +100,7 @@ impl Reply {
             | RouteError::EndpointLoop(_)
             | RouteError::DeletedUdpServer(_)
             | RouteError::UnknownService(_)
+            | RouteError::PrivateWaypoint(_)
             | RouteError::UnknownOwner { .. }
             | RouteError::UnresolvedUdpHost { .. }
             | RouteError::UnresolvedHost { .. } => Self::HostUnreachable,

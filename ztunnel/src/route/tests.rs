@@ -303,6 +303,21 @@ fn pod_addressed_directly_is_reached_through_its_waypoint() {
 }
 
 #[test]
+fn a_private_waypoint_gets_only_the_calls_of_its_workloads_namespace() {
+    let declared = server().with_template(|t| {
+        t.waypoint = at_host(WAYPOINT);
+        t.private_waypoint = true;
+    });
+    let mesh = Mesh::new([declared]).with_waypoint();
+    let expected = "waypoint 10.0.0.8:15008 CONNECT 10.0.0.2:8080 of wp (wp)";
+    check(&mesh, "10.0.0.2:8080", expected);
+
+    let other = client().with_template(|t| t.namespace = "bank".into());
+    let expected = "refused: server claims the address for its waypoint, but its namespace is not in egress.serviceEntryNamespaces";
+    check_from(&mesh, &other, "10.0.0.2:8080", expected);
+}
+
+#[test]
 fn service_never_uses_the_waypoint_of_its_endpoint() {
     let waypoint = at_host(WAYPOINT);
     let mesh = Mesh::new([server().with_template(|t| t.waypoint = waypoint)])

@@ -67,6 +67,7 @@ fn convert(wire: wire::Workload, uid: &Arc<str>) -> Result<Workload, FieldError>
                 .filter(|name| !name.is_empty())
                 .map(Into::into),
             udp_tunnel: wire.udp_tunnel,
+            private_waypoint: wire.private_waypoint,
             draining: wire.draining,
             proxy_role: match wire::ProxyRole::try_from(wire.proxy_role) {
                 Ok(wire::ProxyRole::WaypointProxy) => Some(crate::workload::ProxyRole::Waypoint),

@@ -1,7 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The result of a derivation: xDS resources, and the status of its object.
 
-use proto::security::Authorization;
+use proto::security::{Action, Authorization, Rule, Scope};
 use proto::workload as wire;
 
 use super::budget::Charges;
@@ -91,6 +91,19 @@ impl Resource {
 
     pub(crate) fn authorization(name: &NamespacedName, message: &Authorization) -> Self {
         Self::shared(ResourceType::Authorization, &name.to_string(), message)
+    }
+
+    /// A policy that denies all connections to the workloads of its scope.
+    pub(crate) fn denial(name: &NamespacedName, scope: Scope) -> Self {
+        let policy = Authorization {
+            name: name.name.to_string(),
+            namespace: name.namespace.to_string(),
+            scope: scope.into(),
+            action: Action::Deny.into(),
+            rules: vec![Rule::default()],
+            ..Authorization::default()
+        };
+        Self::authorization(name, &policy)
     }
 
     fn address(name: &str, address: wire::address::Type) -> Self {

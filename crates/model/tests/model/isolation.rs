@@ -24,7 +24,7 @@ use std::path::Path;
 use bytes::Bytes;
 use kinds::parse::{self, Format, ParsedItem, SecurityImpact};
 use kinds::{Documents, Event, Kind, ObjectKey};
-use mesh::{AddressBatch, Store, Update};
+use mesh::{AddressBatch, PolicyBatch, Store, Update};
 use model::consent::Consent;
 use model::index::{Changes, Index, Startup};
 use model::installation::Installation;
@@ -164,16 +164,20 @@ impl Cluster {
 
     /// What a proxy makes of the addresses.
     fn store(&self) -> Store {
-        let addresses = self
-            .resources
-            .iter()
-            .filter(|(key, _)| key.kind == ResourceType::Address);
-        let updates = addresses.map(|(key, body)| Update {
-            name: &key.name,
-            body,
-        });
+        let updates = |kind| {
+            let of_kind = self
+                .resources
+                .iter()
+                .filter(move |(key, _)| key.kind == kind);
+            of_kind.map(|(key, body)| Update {
+                name: &key.name,
+                body,
+            })
+        };
         let mut store = Store::new(None);
-        store.apply_addresses(AddressBatch::decode(updates, Vec::new()).0);
+        store.apply_addresses(AddressBatch::decode(updates(ResourceType::Address), Vec::new()).0);
+        let policies = updates(ResourceType::Authorization);
+        store.apply_policies(PolicyBatch::decode(policies, Vec::new()).0);
         store
     }
 

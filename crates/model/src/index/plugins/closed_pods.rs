@@ -3,17 +3,16 @@
 
 use std::sync::Arc;
 
-use proto::security::{Action, Authorization, Rule, Scope};
-
 use crate::index::derived::{Derived, Resource};
 use crate::index::engine::{Derivation, SelectorIndex, Table, Work};
 use crate::index::state::State;
-use crate::object::{Labels, NamespacedName};
+use crate::input::istio::selector::WorkloadScope;
+use crate::object::NamespacedName;
 
 /// By the name of the policy that stands for each EnvoyFilter.
 #[derive(Debug, Default)]
 pub(crate) struct ClosedPods {
-    policies: Table<NamespacedName, ()>,
+    policies: Table<NamespacedName, WorkloadScope>,
     pub(crate) selectors: SelectorIndex,
 }
 
@@ -21,13 +20,14 @@ impl ClosedPods {
     pub(super) fn set(
         &mut self,
         filter: &NamespacedName,
-        labels: Option<&Labels>,
+        scope: Option<WorkloadScope>,
         work: &mut Work,
     ) {
         let name = format!("{}{}", proto::ENVOY_FILTER_PREFIX, filter.name);
         let name = NamespacedName::new(Arc::clone(&filter.namespace), name);
+        let labels = scope.as_ref().and_then(WorkloadScope::selector);
         self.selectors.set(&name, labels, work);
-        self.policies.set(&name, labels.map(drop), work);
+        self.policies.set(&name, scope, work);
         work.ensure(ClosingPolicy(name));
     }
 }
@@ -40,17 +40,8 @@ impl Derivation for ClosingPolicy {
 
     fn derive(&self, state: &State) -> Option<Derived> {
         let name = &self.0;
-        state.plugins.objects.closed_pods.policies.get(name)?;
-        let policy = Authorization {
-            name: name.name.to_string(),
-            namespace: name.namespace.to_string(),
-            scope: Scope::WorkloadSelector.into(),
-            action: Action::Deny.into(),
-            rules: vec![Rule::default()],
-            ..Authorization::default()
-        };
-        Some(Derived::from_resources([Resource::authorization(
-            name, &policy,
-        )]))
+        let scope = state.plugins.objects.closed_pods.policies.get(name)?;
+        let scope = scope.to_wire(&name.namespace, state.root_namespace());
+        Some(Derived::from_resources([Resource::denial(name, scope)]))
     }
 }

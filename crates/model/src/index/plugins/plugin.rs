@@ -113,11 +113,10 @@ impl Component for PluginObjects {
             _ => change.parse(|object| wasm_plugin::parse_extension(object, root)),
         };
         if change.kind == Kind::EnvoyFilter {
-            let labels = change
+            let scope = change
                 .object::<kinds::EnvoyFilter>()
                 .and_then(|object| envoy_filter::closed_pods(object));
-            self.closed_pods
-                .set(change.name, labels.as_ref(), change.work);
+            self.closed_pods.set(change.name, scope, change.work);
         }
         if self.get(&id) == after.as_ref() {
             return;

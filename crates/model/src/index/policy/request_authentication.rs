@@ -8,7 +8,6 @@ use std::time::UNIX_EPOCH;
 use kinds::ProblemKind;
 use kinds::{Kind, ObjectKey};
 use prost::Message as _;
-use proto::security::{Action, Authorization, Rule, Scope};
 use proto::waypoint as wire;
 
 use super::targets::{join_problems, policy_namespaces, resolve_targets};
@@ -252,20 +251,10 @@ fn closing_policy(
     scope: &WorkloadScope,
 ) -> Resource {
     let name = closing_name(authentication);
-    let scope = match scope {
-        WorkloadScope::Selected(_) => Scope::WorkloadSelector,
-        WorkloadScope::All if *name.namespace == *state.root_namespace() => Scope::Global,
-        WorkloadScope::All => Scope::Namespace,
-    };
-    let policy = Authorization {
-        name: name.name.to_string(),
-        namespace: name.namespace.to_string(),
-        scope: scope.into(),
-        action: Action::Deny.into(),
-        rules: vec![Rule::default()],
-        ..Authorization::default()
-    };
-    Resource::authorization(&name, &policy)
+    Resource::denial(
+        &name,
+        scope.to_wire(&name.namespace, state.root_namespace()),
+    )
 }
 
 /// The names of the [`closing_policy`]s whose selector matches a workload.

@@ -223,7 +223,8 @@ impl Derivation for DestinationRuleStatus {
             .host
             .as_ref()
             .filter(|_| !rule.selects_clients)
-            .and_then(|host| check_host_used(state, host));
+            .and_then(|host| check_host_used(state, host))
+            .filter(|unapplied| unapplied.is_unknown() || !rule.is_only_mesh_tls());
         if let Some(unapplied) = &mut unapplied
             && rule.forbids_any_plaintext()
         {

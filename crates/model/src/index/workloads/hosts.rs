@@ -68,6 +68,11 @@ pub(crate) fn may_redirect(state: &State, namespace: &str) -> bool {
             .publishes(&state.workloads.namespaces.labels(namespace))
 }
 
+/// Whether a declared workload's waypoint may not get other namespaces' calls, because the address could be an outside host's.
+pub(super) fn has_private_waypoint(state: &State, workload: &proto::workload::Workload) -> bool {
+    workload.waypoint.is_some() && !may_redirect(state, &workload.namespace)
+}
+
 /// Whether an entry would lead other namespaces' calls for an outside host or address elsewhere, and may not.
 pub(crate) fn is_withheld(
     state: &State,

@@ -8,6 +8,7 @@ use proto::workload as wire;
 
 use super::addresses::address_conflict;
 use super::binding::{bind_workload, instance_of};
+use super::hosts::has_private_waypoint;
 use super::networks::{missing_gateway, with_network_gateway};
 use super::pod::SharedPolicies;
 use super::service_entry::{ByAge, entries_selecting};
@@ -307,6 +308,7 @@ fn build_workload(
             .and_then(|gateway| gateway.application_tunnel()),
     };
     let mut message = with_network_gateway(state, workload::endpoint(state.mesh(), input));
+    message.private_waypoint = has_private_waypoint(state, &message);
     if is_gateway {
         message.set_proxy_role(wire::ProxyRole::GatewayProxy);
     }

@@ -237,12 +237,7 @@ fn translate_intact(
     let scoped = wire::Authorization {
         name: name.name.to_string(),
         namespace: namespace.to_owned(),
-        scope: match &value.scope {
-            WorkloadScope::Selected(_) => wire::Scope::WorkloadSelector,
-            WorkloadScope::All if namespace == root_namespace => wire::Scope::Global,
-            WorkloadScope::All => wire::Scope::Namespace,
-        }
-        .into(),
+        scope: value.scope.to_wire(namespace, root_namespace).into(),
         ..wire::Authorization::default()
     };
     if let Some(action @ (kinds::Action::Audit | kinds::Action::Custom)) = &spec.action {

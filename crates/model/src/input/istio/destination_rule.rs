@@ -157,6 +157,18 @@ impl DestinationRule {
         settings.is_some_and(|settings| settings.tls.declines())
     }
 
+    /// Whether it only asks for the mesh's own TLS, which needs no waypoint.
+    pub(crate) fn is_only_mesh_tls(&self) -> bool {
+        let mesh_tls = TrafficPolicy {
+            default: Some(PortSettings {
+                tls: tls::TlsSettings::Mesh,
+                ..PortSettings::default()
+            }),
+            ..TrafficPolicy::default()
+        };
+        self.policy == mesh_tls && self.subsets.is_empty()
+    }
+
     /// Whether [`Self::forbids_plaintext`] holds for any port of the host.
     pub(crate) fn forbids_any_plaintext(&self) -> bool {
         !self.block_reason.is_empty()

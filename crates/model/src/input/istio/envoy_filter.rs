@@ -6,14 +6,14 @@ use proto::waypoint as wire;
 use serde::Deserialize as _;
 use serde_json::Value;
 
-use super::selector::gateway_scope;
+use super::selector::{WorkloadScope, gateway_scope};
 use super::target_refs::{Target, parse_targets};
 use super::wasm_plugin::Plugin;
 use crate::finding::{Code, Finding};
 use crate::input::guard::{
     self, USE_ADDRESS_LIST, USE_EXT_AUTHZ, USE_JWT, USE_OAUTH2_PROXY, USE_PLUGIN,
 };
-use crate::object::{Labels, Problem, namespace_of};
+use crate::object::{Problem, namespace_of};
 
 /// One of Envoy's filters.
 #[derive(Debug)]
@@ -75,8 +75,8 @@ struct FilterUse {
     filter: &'static Filter,
     position: Position,
     is_for_sidecars: bool,
-    /// Whether it would see the calls to the pods of a `workloadSelector`.
-    is_for_selected_servers: bool,
+    /// Whether a sidecar would run it on the calls to its pod.
+    is_for_servers: bool,
 }
 
 impl FilterUse {
@@ -89,7 +89,7 @@ impl FilterUse {
     }
 
     fn closes_pods(&self) -> bool {
-        self.adds_guard() && self.is_for_selected_servers
+        self.adds_guard() && self.is_for_servers
     }
 
     fn finding(&self) -> Finding {
@@ -110,11 +110,9 @@ impl FilterUse {
             );
         }
         let effect = match (self.closes_proxies(), self.closes_pods()) {
-            (true, true) => "the gateways and mesh pods that it selects are closed",
-            (false, _) => "the mesh pods that it selects are closed",
-            (true, false) => {
-                "the gateways and waypoints that it applies to are closed, and any other pod is unprotected"
-            }
+            (true, true) => "the gateways and mesh pods that it applies to are closed",
+            (false, _) => "the mesh pods that it applies to are closed",
+            (true, false) => "the gateways and waypoints that it applies to are closed",
         };
         let reason = format!(
             "adds Envoy's {name} filter, which Culvert cannot run, so {effect}; {}",
@@ -132,15 +130,15 @@ pub(crate) fn findings(object: &EnvoyFilter) -> Vec<Finding> {
     findings
 }
 
-/// The labels of the pods that it closes, whose sidecars would have run its guard.
-pub(crate) fn closed_pods(object: &EnvoyFilter) -> Option<Labels> {
+/// The pods that it closes, whose sidecars would have run its guard.
+pub(crate) fn closed_pods(object: &EnvoyFilter) -> Option<WorkloadScope> {
     let closes = filter_uses(object).iter().any(FilterUse::closes_pods);
-    closes.then(|| selected_labels(object))?
+    closes.then(|| scope(object))?
 }
 
-fn selected_labels(object: &EnvoyFilter) -> Option<Labels> {
-    let scope = gateway_scope(selector(object).as_ref(), (None, &[]))?;
-    scope.selector().cloned()
+/// `None` if it has only `targetRefs`.
+fn scope(object: &EnvoyFilter) -> Option<WorkloadScope> {
+    gateway_scope(selector(object).as_ref(), (None, &target_refs(object)))
 }
 
 fn selector(object: &EnvoyFilter) -> Option<Selector> {
@@ -178,7 +176,7 @@ pub(crate) fn as_plugin(object: &EnvoyFilter, root_namespace: &str) -> Option<Pl
 
     Some(Plugin {
         targets,
-        scope: gateway_scope(selector(object).as_ref(), (None, &references)),
+        scope: scope(object),
         ports: Some(Vec::new()),
         gateway_ports: Some(Vec::new()),
         phase: wire::plugin_reference::Phase::Authn,
@@ -213,7 +211,7 @@ fn filter_uses(object: &EnvoyFilter) -> Vec<FilterUse> {
 
     // Istio's waypoints take the patches of a sidecar's contexts too.
     let is_targeted = !target_refs(object).is_empty();
-    let has_selector = selected_labels(object).is_some();
+    let has_scope = scope(object).is_some();
     for (index, patch) in object.spec["configPatches"]
         .as_array()
         .into_iter()
@@ -235,8 +233,7 @@ fn filter_uses(object: &EnvoyFilter) -> Vec<FilterUse> {
         };
         let context = text("/match/context");
         let is_for_sidecars = !is_targeted && context.starts_with("SIDECAR_");
-        let is_for_selected_servers =
-            has_selector && !matches!(context, "GATEWAY" | "SIDECAR_OUTBOUND");
+        let is_for_servers = has_scope && !matches!(context, "GATEWAY" | "SIDECAR_OUTBOUND");
         search(
             "",
             &patch["patch"]["value"],
@@ -247,7 +244,7 @@ fn filter_uses(object: &EnvoyFilter) -> Vec<FilterUse> {
                     filter,
                     position,
                     is_for_sidecars,
-                    is_for_selected_servers,
+                    is_for_servers,
                 });
             },
         );

@@ -1,6 +1,8 @@
 // SPDX-License-Identifier: Apache-2.0
 //! The workload selector of an Istio policy.
 
+use proto::security::Scope;
+
 use super::defects::widened;
 use super::target_refs::TargetRefs;
 use crate::object::{Labels, Problem};
@@ -26,6 +28,15 @@ impl WorkloadScope {
         match self {
             Self::All => None,
             Self::Selected(labels) => Some(labels),
+        }
+    }
+
+    /// The scope of a ztunnel's policy in this namespace.
+    pub(crate) fn to_wire(&self, namespace: &str, root_namespace: &str) -> Scope {
+        match self {
+            Self::Selected(_) => Scope::WorkloadSelector,
+            Self::All if namespace == root_namespace => Scope::Global,
+            Self::All => Scope::Namespace,
         }
     }
 }

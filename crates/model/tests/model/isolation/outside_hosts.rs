@@ -104,6 +104,44 @@ fn a_tenants_entry_that_redirects_is_only_for_its_own_namespace() {
 }
 
 #[test]
+fn the_waypoint_of_a_tenants_declared_workload_is_private() {
+    for (namespace, is_private) in [("acme", true), ("egress", false)] {
+        let waypoint = format!(
+            "{{apiVersion: gateway.networking.k8s.io/v1, kind: Gateway, metadata: {{name: own, namespace: {namespace}, labels: {{istio.io/waypoint-for: all}}}}, \
+             spec: {{gatewayClassName: istio-waypoint, listeners: [{{name: mesh, port: 15008, protocol: HBONE}}]}}, \
+             status: {{addresses: [{{type: IPAddress, value: 10.96.0.8}}]}}}}\n"
+        );
+        let bound = "labels: {istio.io/use-waypoint: own}";
+        let workload_entry = format!(
+            "---\n{{apiVersion: networking.istio.io/v1, kind: WorkloadEntry, metadata: {{name: pay, namespace: {namespace}, {bound}}}, spec: {{address: 192.0.2.1}}}}\n"
+        );
+        let spec = format!(
+            "hosts: [pay.{namespace}.svc.cluster.local], resolution: STATIC, endpoints: [{{address: 192.0.2.1, {bound}}}], {HTTP}"
+        );
+
+        for declared in [workload_entry, entry(namespace, "", &spec)] {
+            let store = cluster(&format!("{waypoint}{declared}")).store();
+            let Some(mesh::AddressOwner::Workload(workload)) =
+                store.find("", [192, 0, 2, 1].into(), Some("shop"))
+            else {
+                panic!("no workload has the address: {declared}");
+            };
+            assert!(workload.waypoint.is_some(), "{declared}");
+            assert_eq!(workload.private_waypoint, is_private, "{declared}");
+        }
+    }
+}
+
+#[test]
+fn a_rule_for_the_meshs_own_tls_needs_no_waypoint() {
+    for (mode, is_reported) in [("ISTIO_MUTUAL", false), ("SIMPLE", true)] {
+        let cluster = cluster(&(plain("acme", "") + &tls("acme", mode)));
+        let findings = format!("{:?}", cluster.index.findings_from(Severity::Info));
+        assert_eq!(findings.contains("NoWaypoint"), is_reported, "{findings}");
+    }
+}
+
+#[test]
 fn a_tenants_range_with_a_waypoint_gets_no_other_namespaces_calls() {
     let spec = format!("hosts: [{HOST}], addresses: [192.0.2.0/24], resolution: NONE, {HTTP}");
     let store = cluster(&entry(

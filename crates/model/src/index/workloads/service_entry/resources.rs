@@ -26,7 +26,8 @@ use crate::index::workloads::addresses::{Claimant, older_endpoint, resolve_vips}
 use crate::index::workloads::binding::{bind_service, bind_workload, instance_of};
 use crate::index::workloads::egress;
 use crate::index::workloads::hosts::{
-    canonical, entry_visibility, foreign_alias, host_conflict, host_visibility, owned_hosts,
+    canonical, entry_visibility, foreign_alias, has_private_waypoint, host_conflict,
+    host_visibility, owned_hosts,
 };
 use crate::index::workloads::networks::{
     add_sans, identities_on_other_networks, missing_gateway, remote_identities, remote_network,
@@ -380,6 +381,7 @@ fn inline_workloads(
         };
 
         let mut message = with_network_gateway(state, workload::endpoint(state.mesh(), input));
+        message.private_waypoint = has_private_waypoint(state, &message);
 
         // It stays an endpoint of its hosts, but no proxy finds it by an address that an older entry protects.
         let own = Claimant {

@@ -277,21 +277,28 @@ fn a_guard_for_the_sidecars_of_selected_pods_closes_those_pods() {
     let filter = |namespace, context: &str, app: &str| {
         let patch = format!("{}, match: {{context: {context}}}", adding("lua"));
         let mut filter = envoy_filter(namespace, &patch);
-        filter["spec"]["workloadSelector"]["labels"] = json!({"app": app});
+        filter["spec"]["workloadSelector"] = match app {
+            "" => json!(null),
+            app => json!({"labels": {"app": app}}),
+        };
         filter
     };
     let is_closed = |cluster: &Cluster| {
         let store = cluster.store();
         let pod = store.workload_by_ip("", [10, 9, 9, 9].into());
-        let sent = cluster.names(ResourceType::Authorization);
-        let mut listed = pod.expect("the pod").authorization_policies.iter();
-        listed.any(|name| name.contains(proto::ENVOY_FILTER_PREFIX) && sent.contains(&&**name))
+        let pod = pod.expect("the pod");
+        let applied = store.policies_for(pod).objects(pod);
+        applied.iter().any(|object| object.kind == "EnvoyFilter")
     };
 
     for (filter, expected) in [
         (filter("acme", "SIDECAR_INBOUND", "web"), true),
         (filter("acme", "ANY", "web"), true),
         (filter(OPERATOR, "SIDECAR_INBOUND", "web"), true),
+        (filter("acme", "SIDECAR_INBOUND", ""), true),
+        (filter(OPERATOR, "ANY", ""), true),
+        (filter("shop", "SIDECAR_INBOUND", ""), false),
+        (filter("acme", "GATEWAY", ""), false),
         (filter("acme", "SIDECAR_INBOUND", "other"), false),
         (filter("acme", "SIDECAR_OUTBOUND", "web"), false),
         (filter("acme", "GATEWAY", "web"), false),
