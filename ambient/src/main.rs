@@ -93,7 +93,7 @@ enum Command {
     Top(top::Arguments),
     /// Serves a read-only web view of the mesh on 127.0.0.1
     #[command(
-        after_help = "Examples:\n  ambient dashboard\n  ambient dashboard --context staging --port 8000 --no-open\n\nIt runs until it is interrupted. Every user of this machine can open its address."
+        after_help = "Examples:\n  ambient dashboard\n  ambient dashboard --context staging --port 8000 --no-open\n\nIt runs until it is interrupted. The address that it prints contains a secret."
     )]
     Dashboard(web::Arguments),
     /// Checks that the mesh is installed and healthy

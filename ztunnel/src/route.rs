@@ -190,6 +190,13 @@ pub enum RouteError {
     PrivateWaypoint(Arc<str>),
     #[error(transparent)]
     MissingTls(#[from] mesh::egress::MissingTls),
+    #[error(
+        "{rule} asks for TLS to {service}, but its waypoint does not apply that rule: move it to the service's namespace"
+    )]
+    UnappliedTls {
+        rule: String,
+        service: NamespacedHostname,
+    },
     #[error("service {service} cannot take the connection: {reason}")]
     NoEndpoint {
         service: NamespacedHostname,
@@ -321,6 +328,13 @@ fn decide(
     if let Some(service) = addressed
         && let Some(waypoint) = service.pick_waypoint(rng)
     {
+        if let Some(rule) = service.unapplied_tls_rule(&source.namespace, input.destination.port())
+        {
+            return Err(RouteError::UnappliedTls {
+                rule: rule.to_owned(),
+                service: service.key(),
+            });
+        }
         return through_waypoint(store, input, waypoint, addressed.cloned(), rng).or_else(
             |error| {
                 if !service.has_equivalent_waypoints() {

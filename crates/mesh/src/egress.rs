@@ -38,13 +38,13 @@ pub struct Outside {
     pub listed_by_other_name: Vec<Arc<Service>>,
 }
 
-/// A connection that would be plaintext, although a DestinationRule asks for TLS.
+/// A connection that would be plaintext, although an object asks for TLS.
 #[derive(Debug, Clone, PartialEq, Eq, thiserror::Error)]
 #[error(
-    "DestinationRule {rule} asks for TLS to {host} port {port}, which only a waypoint originates, and no waypoint serves that address"
+    "{rule} asks for TLS to {host} port {port}, which only a waypoint originates, and no waypoint serves that address"
 )]
 pub struct MissingTls {
-    /// NAMESPACE/NAME.
+    /// KIND NAMESPACE/NAME.
     pub rule: String,
     host: Arc<str>,
     port: u16,
@@ -84,13 +84,18 @@ impl Call {
         let check = |service: &Arc<Service>| check_port(service, port);
         // The clients of a headless Service dial its endpoints.
         let headless = || {
-            let endpoint = store.workload_by_ip(&client.network, self.original.ip())?;
-            endpoint.services.iter().find_map(|member| {
-                let service = store.service(&member.service.namespace, &member.service.hostname);
-                let service = service.filter(|it| it.vips.is_empty() && it.entry.is_none())?;
-                let mut ports = member.ports.iter().filter(|(_, target)| *target == port);
-                ports.find_map(|(own, _)| check_port(service, own))
-            })
+            let owner = store.workload_by_ip(&client.network, self.original.ip());
+            let others = store.sharing_address(&client.network, self.original.ip());
+            let endpoints = owner.into_iter().chain(others);
+            endpoints
+                .flat_map(|it| &it.services[..])
+                .find_map(|member| {
+                    let service =
+                        store.service(&member.service.namespace, &member.service.hostname);
+                    let service = service.filter(|it| it.vips.is_empty() && it.entry.is_none())?;
+                    let mut ports = member.ports.iter().filter(|(_, target)| *target == port);
+                    ports.find_map(|(own, _)| check_port(service, own))
+                })
         };
         match addressed {
             Some(service) if service.cidr_vips.is_empty() => check(service),

@@ -74,8 +74,10 @@ pub struct RequiredTls {
     /// That of the clients. Empty for those of all namespaces without an item of their own.
     pub namespace: String,
     pub ports: Vec<u32>,
-    /// NAMESPACE/NAME.
+    /// KIND NAMESPACE/NAME.
     pub rule: String,
+    /// Those of `ports` to which the service's waypoint would send plaintext too.
+    pub unapplied_ports: Vec<u32>,
 }
 
 /// A cloud's or the cluster's load balancer, whose addresses nodes translate like a cluster IP.
@@ -103,7 +105,15 @@ impl Service {
             || self.load_balancer.health_policy == HealthPolicy::AllowAll
     }
 
-    /// The DestinationRule that forbids plaintext from a namespace to a port.
+    /// The rule of a namespace that asks for TLS to a port, if the service's waypoint does not apply it.
+    pub fn unapplied_tls_rule(&self, client_namespace: &str, port: u16) -> Option<&str> {
+        let mut items = self.required_tls.iter();
+        let required = items.find(|it| it.namespace == client_namespace)?;
+        let is_unapplied = required.unapplied_ports.contains(&port.into());
+        is_unapplied.then_some(&required.rule)
+    }
+
+    /// The object that forbids plaintext from a namespace to a port.
     pub fn tls_rule(&self, client_namespace: &str, port: u16) -> Option<&str> {
         let item = |namespace: &str| {
             self.required_tls

@@ -160,8 +160,8 @@ codes! {
         "Correct what the message names; a shared object needs the same labels, hosts and ports in each cluster";
     NotInMesh: Info, "IST0102", "A namespace with pods is not in the mesh",
         "Label it istio.io/dataplane-mode=ambient, or =none if that is intended";
-    NotShared: Info, "", "A ServiceEntry redirects an outside host or address, so it applies only to its own namespace",
-        "If other namespaces should get it, list its namespace in the chart's egress.serviceEntryNamespaces. Otherwise set its exportTo to [.]";
+    NotShared: Info, "", "An entry redirects an outside host or address, so it serves only its own namespace",
+        "If other namespaces should get it, list its namespace in the chart's egress.serviceEntryNamespaces. Otherwise set a ServiceEntry's exportTo to [.]";
     Shadowed: Info, "", "Clients in other namespaces get another namespace's ServiceEntry for the host",
         "If they should get this one, with its waypoint and policies, set the other entry's exportTo to [.]";
     UndeclaredProtocol: Info, "IST0118", "A waypoint has to detect a port's protocol",

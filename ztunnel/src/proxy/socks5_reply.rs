@@ -87,9 +87,10 @@ impl Reply {
 
     fn from_route_error(error: &RouteError) -> Self {
         match error {
-            RouteError::Loop(_) | RouteError::NoIdentities { .. } | RouteError::MissingTls(_) => {
-                Self::NotAllowed
-            }
+            RouteError::Loop(_)
+            | RouteError::NoIdentities { .. }
+            | RouteError::MissingTls(_)
+            | RouteError::UnappliedTls { .. } => Self::NotAllowed,
             RouteError::NoGateway { .. } | RouteError::NotAService { .. } => {
                 Self::NetworkUnreachable
             }

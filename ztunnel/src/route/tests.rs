@@ -318,6 +318,25 @@ fn a_private_waypoint_gets_only_the_calls_of_its_workloads_namespace() {
 }
 
 #[test]
+fn a_waypoint_that_would_not_apply_the_clients_tls_gets_no_call() {
+    let required = mesh::service::RequiredTls {
+        namespace: "shop".into(),
+        ports: vec![80],
+        rule: "DestinationRule shop/tls".into(),
+        unapplied_ports: vec![80],
+    };
+    let service = Service {
+        waypoint: at_host(WAYPOINT),
+        required_tls: [required].into(),
+        ..cart()
+    };
+    let mesh = Mesh::new([server()]).with(service).with_waypoint();
+    let expected = "refused for cart: DestinationRule shop/tls asks for TLS to shop/cart.shop.svc.cluster.local, \
+                    but its waypoint does not apply that rule: move it to the service's namespace";
+    check(&mesh, "10.96.0.2:80", expected);
+}
+
+#[test]
 fn service_never_uses_the_waypoint_of_its_endpoint() {
     let waypoint = at_host(WAYPOINT);
     let mesh = Mesh::new([server().with_template(|t| t.waypoint = waypoint)])

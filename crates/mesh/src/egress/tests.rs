@@ -303,6 +303,7 @@ fn a_host_without_an_address_of_its_own_requires_tls_by_its_name() {
         namespace: String::new(),
         ports: vec![443],
         rule: "shop/tls".into(),
+        unapplied_ports: Vec::new(),
     };
     let wildcard = Service {
         required_tls: [required].into(),
@@ -326,6 +327,7 @@ fn the_endpoints_of_a_headless_service_require_its_tls() {
         namespace: String::new(),
         ports: vec![80],
         rule: "bank/tls".into(),
+        unapplied_ports: Vec::new(),
     };
     let headless = Service {
         entry: None,

@@ -56,6 +56,7 @@ fn convert(wire: wire::Service) -> Result<Service, FieldError> {
                 namespace: wire.namespace,
                 ports: wire.ports,
                 rule: wire.rule,
+                unapplied_ports: wire.unapplied_ports,
             })
             .collect(),
         member_of: Some(wire.member_of)

@@ -9,6 +9,7 @@ use super::{Findings, add_finding};
 use crate::finding::Code;
 use crate::index::state::State;
 use crate::index::workloads::hosts::{is_withheld, shared_claimants};
+use crate::index::workloads::workload_entry::entry_workload;
 use crate::input::istio::target_refs::valid_keys;
 use crate::input::istio::telemetry::TelemetryScope;
 use crate::input::route::Host;
@@ -85,6 +86,22 @@ pub(super) fn check(state: &State, findings: &mut Findings) {
     });
 
     check_shadowed_entries(state, findings);
+    check_private_waypoints(state, findings);
+}
+
+fn check_private_waypoints(state: &State, findings: &mut Findings) {
+    for (name, entry) in state.workloads.workload_entries.objects().iter() {
+        if entry.external.is_none() && entry_workload(state, name, entry).private_waypoint {
+            let reason = "other namespaces' calls to this address are refused, because they would pass its waypoint";
+            let problem = Problem::new("spec.address", reason);
+            add_finding(
+                findings,
+                Code::NotShared,
+                name.key(Kind::WorkloadEntry),
+                problem,
+            );
+        }
+    }
 }
 
 /// Several namespaces may have an entry for a host. A client gets that of its own namespace, or else the oldest.

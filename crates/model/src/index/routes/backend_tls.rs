@@ -44,6 +44,10 @@ impl TlsPolicies {
         self.objects.get(name)
     }
 
+    pub(crate) fn has_target(&self, target: &ParentKey) -> bool {
+        self.by_target.contains_key(target)
+    }
+
     fn check_count(&self, target: &ParentKey) -> Result<(), String> {
         if self.by_target.get(target).len() > MAX_POLICIES_PER_TARGET {
             return Err(format!(
@@ -89,7 +93,8 @@ impl Component for TlsPolicies {
                 .target_keys()
                 .flat_map(|key| hostnames_of(state, key))
             {
-                if let Some(unapplied) = check_host_used(state, &host) {
+                if let Some(mut unapplied) = check_host_used(state, &host) {
+                    unapplied.message += ", and ztunnel refuses plaintext to its HTTP ports";
                     add_finding(
                         findings,
                         Code::NoWaypoint,
@@ -178,16 +183,9 @@ pub(crate) fn tls_for(
     namespace: &str,
     port: u16,
 ) -> Result<Option<wire::Tls>, ResolveError> {
-    let targets = targets_with_policies(state, host, namespace)
+    let applicable = policy_for_port(state, host, namespace, port)
         .map_err(|message| ResolveError::new(ResolveError::PROTOCOL, message))?;
-    let policies = targets.into_iter().filter_map(|key| {
-        let ports = ports_of(state, &key)?;
-        let port = ports.iter().find(|candidate| candidate.port == port)?;
-        let for_port = oldest_tls_policy(state, &key, Some(&port.name));
-        for_port.or_else(|| oldest_tls_policy(state, &key, None))
-    });
-
-    let Some((name, policy)) = policies.min_by_key(|(name, policy)| (policy.created, *name)) else {
+    let Some((name, policy)) = applicable else {
         return Ok(None);
     };
     let tls = build_tls(state, policy).map(Some);
@@ -195,6 +193,24 @@ pub(crate) fn tls_for(
         let message = format!("BackendTLSPolicy {name} cannot be applied: {message}");
         ResolveError::new(ResolveError::PROTOCOL, message)
     })
+}
+
+/// # Errors
+/// As [`targets_with_policies`].
+pub(crate) fn policy_for_port<'s>(
+    state: &'s State,
+    host: &str,
+    namespace: &str,
+    port: u16,
+) -> Result<Option<(&'s NamespacedName, &'s BackendTls)>, String> {
+    let targets = targets_with_policies(state, host, namespace)?;
+    let policies = targets.into_iter().filter_map(|key| {
+        let ports = ports_of(state, &key)?;
+        let port = ports.iter().find(|candidate| candidate.port == port)?;
+        let for_port = oldest_tls_policy(state, &key, Some(&port.name));
+        for_port.or_else(|| oldest_tls_policy(state, &key, None))
+    });
+    Ok(policies.min_by_key(|(name, policy)| (policy.created, *name)))
 }
 
 /// A policy that may be meant for a host, but whose reference is invalid or names a port that the host does not have.

@@ -231,7 +231,10 @@ impl Derivation for ServiceResources {
             remote_identities(state, &name.namespace, &model.selector),
         );
         message.balancer = balancer(state, model);
+        let parent = ParentKey::Service(name.clone());
         let served = ServedHost {
+            parent: &parent,
+            binding: &binding,
             namespace: &name.namespace,
             host: &message.hostname,
             ports: &model.ports,
@@ -245,7 +248,6 @@ impl Derivation for ServiceResources {
             .collect();
         let split_horizon = add_remote_members(state, name, model, &mut message);
 
-        let parent = ParentKey::Service(name.clone());
         let ports = with_opaque_ports(state, &name.namespace, model);
         let at_waypoints = WaypointService {
             parent: &parent,

@@ -1,6 +1,7 @@
 // SPDX-License-Identifier: Apache-2.0
 //! Whose ServiceEntries lead calls for an outside host elsewhere, and whose DestinationRules keep them from leaving in plaintext.
 
+use mesh::egress::{Call, NextHop};
 use model::finding::Severity;
 
 use super::{Cluster, PUBLIC_ENTRIES, index_of, manifests};
@@ -39,6 +40,14 @@ fn tls(namespace: &str, mode: &str) -> String {
     rule(
         namespace,
         &format!("host: {HOST}, trafficPolicy: {{tls: {{mode: {mode}}}}}"),
+    )
+}
+
+fn waypoint(namespace: &str) -> String {
+    format!(
+        "---\n{{apiVersion: gateway.networking.k8s.io/v1, kind: Gateway, metadata: {{name: own, namespace: {namespace}, labels: {{istio.io/waypoint-for: all}}}}, \
+         spec: {{gatewayClassName: istio-waypoint, listeners: [{{name: mesh, port: 15008, protocol: HBONE}}]}}, \
+         status: {{addresses: [{{type: IPAddress, value: 10.96.0.8}}]}}}}\n"
     )
 }
 
@@ -106,11 +115,7 @@ fn a_tenants_entry_that_redirects_is_only_for_its_own_namespace() {
 #[test]
 fn the_waypoint_of_a_tenants_declared_workload_is_private() {
     for (namespace, is_private) in [("acme", true), ("egress", false)] {
-        let waypoint = format!(
-            "{{apiVersion: gateway.networking.k8s.io/v1, kind: Gateway, metadata: {{name: own, namespace: {namespace}, labels: {{istio.io/waypoint-for: all}}}}, \
-             spec: {{gatewayClassName: istio-waypoint, listeners: [{{name: mesh, port: 15008, protocol: HBONE}}]}}, \
-             status: {{addresses: [{{type: IPAddress, value: 10.96.0.8}}]}}}}\n"
-        );
+        let waypoint = waypoint(namespace);
         let bound = "labels: {istio.io/use-waypoint: own}";
         let workload_entry = format!(
             "---\n{{apiVersion: networking.istio.io/v1, kind: WorkloadEntry, metadata: {{name: pay, namespace: {namespace}, {bound}}}, spec: {{address: 192.0.2.1}}}}\n"
@@ -120,7 +125,12 @@ fn the_waypoint_of_a_tenants_declared_workload_is_private() {
         );
 
         for declared in [workload_entry, entry(namespace, "", &spec)] {
-            let store = cluster(&format!("{waypoint}{declared}")).store();
+            let cluster = cluster(&format!("{waypoint}{declared}"));
+            let findings = format!("{:?}", cluster.index.findings_from(Severity::Info));
+            let is_reported = is_private && declared.contains("WorkloadEntry");
+            assert_eq!(findings.contains("are refused"), is_reported, "{findings}");
+
+            let store = cluster.store();
             let Some(mesh::AddressOwner::Workload(workload)) =
                 store.find("", [192, 0, 2, 1].into(), Some("shop"))
             else {
@@ -251,6 +261,74 @@ fn plaintext_is_forbidden_where_a_sidecar_would_originate_tls() {
 }
 
 #[test]
+fn a_clients_rule_that_the_waypoint_does_not_apply_closes_the_host_for_it() {
+    let bound = waypoint("egress") + &plain("egress", "labels: {istio.io/use-waypoint: own}");
+    let route = "---\n{apiVersion: gateway.networking.k8s.io/v1, kind: HTTPRoute, metadata: {name: pay, namespace: shop}, \
+                 spec: {parentRefs: [{group: networking.istio.io, kind: ServiceEntry, name: pay, namespace: egress}], rules: [{}]}}\n";
+    for (objects, expected) in [
+        (tls("shop", "SIMPLE"), &["shop"][..]),
+        (tls("shop", "SIMPLE") + route, &[]),
+        (tls("shop", "SIMPLE") + &tls("egress", "SIMPLE"), &[]),
+        (tls("egress", "SIMPLE"), &[]),
+    ] {
+        let store = cluster(&format!("{bound}{objects}")).store();
+        let service = store.service("egress", HOST).unwrap();
+        let clients = ["egress", "shop", "acme"].into_iter();
+        let refused = clients.filter(|client| service.unapplied_tls_rule(client, 80).is_some());
+
+        assert_eq!(Vec::from_iter(refused), expected, "{objects}");
+    }
+}
+
+#[test]
+fn a_backend_policy_forbids_plaintext_http() {
+    let spec = format!(
+        "hosts: [{HOST}], resolution: DNS, ports: [{{name: a, number: 80, protocol: HTTP}}, {{name: b, number: 6379, protocol: TCP}}]"
+    );
+    let policy = format!(
+        "---\n{{apiVersion: gateway.networking.k8s.io/v1, kind: BackendTLSPolicy, metadata: {{name: pay, namespace: shop}}, \
+         spec: {{validation: {{hostname: {HOST}, wellKnownCACertificates: System}}, targetRefs: [{{group: networking.istio.io, kind: ServiceEntry, name: pay}}]}}}}\n"
+    );
+    let store = cluster(&(entry("shop", "", &spec) + &policy)).store();
+    let service = store.service("shop", HOST).unwrap();
+
+    assert_eq!(
+        [("shop", 80), ("shop", 6379), ("acme", 80)]
+            .map(|(client, port)| service.tls_rule(client, port)),
+        [Some("BackendTLSPolicy shop/pay"), None, None]
+    );
+}
+
+#[test]
+fn the_listed_addresses_of_a_headless_service_require_its_tls() {
+    for (owner, expected) in [("acme", [true, false]), ("egress", [true, true])] {
+        let objects = format!(
+            "{{apiVersion: v1, kind: Service, metadata: {{name: db, namespace: {owner}}}, spec: {{clusterIP: None, ports: [{{name: tcp, port: 5432}}]}}}}
+---
+{{apiVersion: discovery.k8s.io/v1, kind: EndpointSlice, metadata: {{name: db, namespace: {owner}, labels: {{kubernetes.io/service-name: db}}}}, \
+ addressType: IPv4, endpoints: [{{addresses: [192.0.2.1]}}], ports: [{{name: tcp, port: 5432}}]}}
+---
+{{apiVersion: v1, kind: Pod, metadata: {{name: own, namespace: {owner}}}, spec: {{nodeName: a}}, status: {{phase: Running, podIP: 10.9.9.1}}}}
+---
+{{apiVersion: v1, kind: Pod, metadata: {{name: other, namespace: shop}}, spec: {{nodeName: a}}, status: {{phase: Running, podIP: 10.9.9.2}}}}\n"
+        );
+        let rule = rule(owner, "host: db, trafficPolicy: {tls: {mode: SIMPLE}}");
+        let store = cluster(&(objects + &rule)).store();
+
+        let original = ([192, 0, 2, 1], 5432).into();
+        let call = Call {
+            original,
+            next_hop: NextHop::Plain(original),
+        };
+        let is_refused = [1, 2].map(|last| {
+            let client = store.workload_by_ip("", [10, 9, 9, last].into()).unwrap();
+            call.missing_tls(&store, client, || None).is_some()
+        });
+        assert_eq!(is_refused, expected, "{owner}");
+    }
+}
+
+#[test]
 fn a_client_may_start_tls_itself_on_a_port_that_is_declared_so() {
     let spec = format!(
         "hosts: [{HOST}], resolution: DNS, ports: [{{name: a, number: 443, protocol: HTTPS}}, {{name: b, number: 6379, protocol: TCP}}]"
@@ -260,21 +338,26 @@ fn a_client_may_start_tls_itself_on_a_port_that_is_declared_so() {
 
     assert_eq!(
         [443, 6379].map(|port| service.tls_rule("shop", port)),
-        [None, Some("shop/pay")]
+        [None, Some("DestinationRule shop/pay")]
     );
 }
 
 #[test]
 fn an_outbound_policy_that_cannot_be_read_denies() {
     for (policy, denies) in [
-        ("{mode: registry_only}", true),
-        ("{mod: REGISTRY_ONLY}", true),
-        ("REGISTRY_ONLY", true),
-        ("{mode: ALLOW_ANY}", false),
-        ("{mode: ALLOW_ANY_DYNAMIC_DNS}", false),
+        ("outboundTrafficPolicy: {mode: registry_only}", true),
+        ("outboundTrafficPolicy: {mod: REGISTRY_ONLY}", true),
+        ("outboundTrafficPolicy: REGISTRY_ONLY", true),
+        ("outboundTraficPolicy: {mode: REGISTRY_ONLY}", true),
+        ("{outboundTrafficPolicy: null, mode: REGISTRY_ONLY}", true),
+        ("outboundTrafficPolicy: {mode: ALLOW_ANY}", false),
+        (
+            "outboundTrafficPolicy: {mode: ALLOW_ANY_DYNAMIC_DNS}",
+            false,
+        ),
     ] {
         let store = cluster(&format!(
-            "{{apiVersion: v1, kind: ConfigMap, metadata: {{name: istio, namespace: istio-system}}, data: {{mesh: 'outboundTrafficPolicy: {policy}'}}}}
+            "{{apiVersion: v1, kind: ConfigMap, metadata: {{name: istio, namespace: istio-system}}, data: {{mesh: '{policy}'}}}}
 ---
 {{apiVersion: v1, kind: Pod, metadata: {{name: web, namespace: shop, annotations: {{ambient.istio.io/redirection: enabled}}}}, spec: {{nodeName: a}}, status: {{phase: Running, podIP: 10.9.9.9}}}}"
         ))

@@ -4,15 +4,18 @@
 
 use std::collections::BTreeSet;
 
+use kinds::{Kind, ObjectKey};
 use proto::waypoint::Protocol;
 use proto::workload::service::RequiredTls;
 
 use super::{DestinationPort, DestinationRule};
+use crate::index::routes::backend_tls::policy_for_port;
+use crate::index::routes::siblings::routes_for;
 use crate::index::state::State;
 use crate::index::workloads::hosts::may_redirect;
 use crate::input::kubernetes::service::ServicePort;
-use crate::input::route::matching_names;
-use crate::object::NamespacedName;
+use crate::input::route::{ParentKey, matching_names};
+use crate::input::waypoint::binding::Binding;
 
 /// No namespace has this name, so it stands for all that have no rule.
 const OTHERS: &str = "";
@@ -20,6 +23,8 @@ const OTHERS: &str = "";
 /// A Service, or one host of a ServiceEntry.
 #[derive(Clone, Copy)]
 pub(crate) struct ServedHost<'a> {
+    pub(crate) parent: &'a ParentKey,
+    pub(crate) binding: &'a Binding,
     pub(crate) namespace: &'a str,
     pub(crate) host: &'a str,
     pub(crate) ports: &'a [ServicePort],
@@ -45,12 +50,16 @@ impl ServedHost<'_> {
                 }
             }
         }
+        if state.routes.tls_policies.has_target(self.parent) {
+            clients.insert(self.namespace);
+        }
         if clients.is_empty() {
             return Vec::new();
         }
 
         // A tenant's rule does not close an outside host for other namespaces.
-        let is_trusted = is_service || may_redirect(state, self.namespace);
+        let is_trusted = (is_service && !self.has_outside_addresses(state))
+            || may_redirect(state, self.namespace);
         let for_client = |client: &str| {
             let owner = if is_trusted || client == self.namespace {
                 self.namespace
@@ -70,10 +79,39 @@ impl ServedHost<'_> {
 
         let own = clients.into_iter().map(for_client);
         let mut all = Vec::from_iter(own.filter(|own| own.ports != general.ports));
+        for own in &mut all {
+            own.unapplied_ports = self.unapplied_ports(state, own);
+        }
         if !general.ports.is_empty() {
             all.push(general);
         }
         all
+    }
+
+    /// Whether it is a headless Service whose clients dial addresses that its namespace has merely listed.
+    fn has_outside_addresses(self, state: &State) -> bool {
+        let ParentKey::Service(name) = self.parent else {
+            return false;
+        };
+        let service = state.workloads.services.get(name);
+        service.is_some_and(|service| service.is_headless)
+            && (state.workloads.slices.of_service(name))
+                .any(|(_, slice)| !slice.endpoints.is_empty())
+    }
+
+    /// A waypoint applies the rules of a client's namespace only to that namespace's routes.
+    fn unapplied_ports(self, state: &State, own: &RequiredTls) -> Vec<u32> {
+        let Some(waypoint) = self.binding.gateways().next() else {
+            return Vec::new();
+        };
+        let routes = routes_for(state, self.parent);
+        if (routes.iter()).any(|route| *route.id.name.namespace == *own.namespace) {
+            return Vec::new();
+        }
+
+        let applied = [&*waypoint.namespace, self.namespace].map(|it| self.required_of(state, it));
+        let is_unapplied = |port: &u32| applied.iter().all(|it| !it.ports.contains(port));
+        own.ports.iter().copied().filter(is_unapplied).collect()
     }
 
     fn required_of(self, state: &State, client: &str) -> RequiredTls {
@@ -90,18 +128,21 @@ impl ServedHost<'_> {
         required
     }
 
-    fn rule_with_tls<'s>(
-        self,
-        state: &'s State,
-        client: &str,
-        port: &ServicePort,
-    ) -> Option<&'s NamespacedName> {
+    fn rule_with_tls(self, state: &State, client: &str, port: &ServicePort) -> Option<ObjectKey> {
         let is_http = match port.waypoint_protocol? {
             // The client starts TLS itself. A rule for such a port is meant for a gateway.
             Protocol::Tls => return None,
             Protocol::Detect | Protocol::Tcp => false,
             Protocol::Http1 | Protocol::Http2 | Protocol::Grpc | Protocol::Websocket => true,
         };
+        // That policy is for gateways, so on other ports the clients may start TLS themselves.
+        if is_http
+            && let Ok(Some((name, _))) =
+                policy_for_port(state, self.host, self.namespace, port.port)
+        {
+            return Some(name.key(Kind::BackendTLSPolicy));
+        }
+
         let destination = DestinationPort {
             client,
             waypoint: None,
@@ -127,6 +168,6 @@ impl ServedHost<'_> {
                 || (is_http && rule.may_forbid_plaintext() && is_routed())
         };
         let found = rules.into_iter().find(|(_, rule)| asks_for_tls(rule));
-        found.map(|(name, _)| name)
+        found.map(|(name, _)| name.key(Kind::DestinationRule))
     }
 }

@@ -225,6 +225,8 @@ fn services(
         let mut message = service::host(own, input);
         add_sans(&mut message, identities.clone());
         let served = ServedHost {
+            parent: &ParentKey::ServiceEntry(input.name.clone()),
+            binding: input.waypoint,
             namespace,
             host,
             ports: &ports,

@@ -246,9 +246,24 @@ impl KeyReader {
             .ok()
     }
 
-    /// A policy that cannot be read denies, unless its mode is one of those that allow.
+    /// A policy that cannot be read denies, unless its mode is one of those that allow. So does the mode under any other key.
     fn outbound_mode(&mut self) -> OutboundMode {
         const KEY: &str = "outboundTrafficPolicy";
+
+        let is_misplaced = |(key, value): &(&String, &Value)| {
+            *key != KEY && value.to_string().contains("REGISTRY_ONLY")
+        };
+        if let Some(key) = self
+            .keys
+            .iter()
+            .find(is_misplaced)
+            .map(|(key, _)| key.clone())
+        {
+            self.keys.retain(|other, _| *other != key && other != KEY);
+            let reason = format!("is not {KEY}; REGISTRY_ONLY applies");
+            self.problems.push(Problem::new(field(&key), reason));
+            return OutboundMode::RegistryOnly;
+        }
 
         let allows = |mode: &str| mode.starts_with("ALLOW_ANY");
         let denies = |policy: &Value| !policy["mode"].as_str().is_some_and(allows);
