@@ -313,7 +313,7 @@ fn a_private_waypoint_gets_only_the_calls_of_its_workloads_namespace() {
     check(&mesh, "10.0.0.2:8080", expected);
 
     let other = client().with_template(|t| t.namespace = "bank".into());
-    let expected = "refused: server claims the address for its waypoint, but its namespace is not in egress.serviceEntryNamespaces";
+    let expected = "refused: c1//Pod/shop/server claims the address for its waypoint, but its namespace is not in egress.serviceEntryNamespaces";
     check_from(&mesh, &other, "10.0.0.2:8080", expected);
 }
 

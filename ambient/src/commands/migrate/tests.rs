@@ -556,7 +556,7 @@ spec:
 
 #[test]
 fn what_may_be_a_guard_is_reported_as_opening_access() {
-    let lua = "spec: {configPatches: [{applyTo: HTTP_FILTER, match: {context: SIDECAR_INBOUND}, patch: {operation: INSERT_FIRST, value: {name: envoy.filters.http.lua}}}]}";
+    let lua = "spec: {configPatches: [{applyTo: HTTP_FILTER, match: {context: SIDECAR_OUTBOUND}, patch: {operation: INSERT_FIRST, value: {name: envoy.filters.http.lua}}}]}";
     for manifest in [
         object("networking.istio.io/v1alpha3", "EnvoyFilter", "", lua),
         object("gateway.envoyproxy.io/v1alpha1", "SecurityPolicy", "", ""),
