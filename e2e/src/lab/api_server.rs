@@ -6,6 +6,7 @@
 //!                 ▲ restarted when it exits                  └─► istiod-lite's token, renewed
 //! ```
 
+use std::collections::BTreeMap;
 use std::net::SocketAddr;
 use std::path::PathBuf;
 use std::time::{Duration, Instant};
@@ -247,6 +248,8 @@ fn read_crds(dir: &std::path::Path) -> Result<Vec<Value>> {
 /// Writes the mirror pod whenever the control plane's readiness changes.
 async fn sync_mirror_pod(state: StateDir, admin: Admin) {
     let netns = state.netns(&Location::ControlPlane(state.cluster()));
+    // A pod's environment cannot change, so it is that of the first start.
+    let environment = control_plane::environment(&state, BTreeMap::new());
     let mut written = None;
     loop {
         let readiness = match probe::fetch(&netns, control_plane::ADMIN, "/ready").await {
@@ -255,7 +258,7 @@ async fn sync_mirror_pod(state: StateDir, admin: Admin) {
         };
         if written != Some(readiness)
             && admin
-                .put(&mirror::pod(state.cluster(), readiness))
+                .put(&mirror::pod(state.cluster(), readiness, &environment))
                 .await
                 .is_ok()
         {

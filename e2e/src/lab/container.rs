@@ -223,7 +223,11 @@ mod tests {
         let mut lab: Vec<Value> = built_in
             .flat_map(|(_, text)| manifests::documents(text).unwrap())
             .collect();
-        lab.push(mirror::pod(Cluster::First, mirror::Readiness::Ready));
+        lab.push(mirror::pod(
+            Cluster::First,
+            mirror::Readiness::Ready,
+            &[].into(),
+        ));
         let container = |pod: &Value| pod["spec"]["containers"][0]["name"].clone();
 
         let objects = deploy::objects().unwrap();

@@ -150,7 +150,10 @@ fn flags<const N: usize>(pairs: [(&str, String); N]) -> Vec<String> {
 }
 
 /// The default environment, overridden by the control plane's environment file.
-fn environment(state: &StateDir, defaults: BTreeMap<String, String>) -> BTreeMap<String, String> {
+pub(super) fn environment(
+    state: &StateDir,
+    defaults: BTreeMap<String, String>,
+) -> BTreeMap<String, String> {
     // The file is optional.
     let overrides = std::fs::read_to_string(state.control_plane_environment()).unwrap_or_default();
     let overrides = overrides.lines().filter_map(|line| {

@@ -2,6 +2,7 @@
 //! The mirror pod of the control plane. istiod-lite does not run in a pod, but kubectl and `ambient` expect one. As
 //! with the mirror of a static pod, no kubelet runs the object.
 
+use std::collections::BTreeMap;
 use std::path::PathBuf;
 
 use anyhow::Result;
@@ -25,7 +26,14 @@ pub(crate) enum Readiness {
 }
 
 /// The Pod object. It has no address, so it does not become a mesh workload.
-pub(crate) fn pod(cluster: Cluster, readiness: Readiness) -> Value {
+pub(crate) fn pod(
+    cluster: Cluster,
+    readiness: Readiness,
+    environment: &BTreeMap<String, String>,
+) -> Value {
+    let mut env = vec![json!({"name": "CLUSTER_ID", "value": cluster.id()})];
+    env.extend((environment.iter()).map(|(name, value)| json!({"name": name, "value": value})));
+
     let PodName { namespace, name } = name();
     let (image, ready) = ("culvert/istiod-lite", readiness == Readiness::Ready);
     json!({
@@ -37,7 +45,7 @@ pub(crate) fn pod(cluster: Cluster, readiness: Readiness) -> Value {
         },
         "spec": {
             "nodeName": cluster.node().name(), "hostNetwork": true, "serviceAccountName": SERVICE_ACCOUNT,
-            "containers": [{"name": "discovery", "image": image, "env": [{"name": "CLUSTER_ID", "value": cluster.id()}]}],
+            "containers": [{"name": "discovery", "image": image, "env": env}],
         },
         "status": {
             "phase": "Running",

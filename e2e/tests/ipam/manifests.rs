@@ -190,7 +190,7 @@ async fn the_chart_installs_without_replacing_ciliums_crds_and_confines_the_agen
     )?;
     assert_eq!(
         manifest.matches("group: cilium.io\n").count(),
-        8,
+        9,
         "the release keeps its own CRDs"
     );
 

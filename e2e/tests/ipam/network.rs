@@ -167,7 +167,7 @@ fn probes_fail_when_a_firewall_begins_to_refuse_new_connections() -> Result<()> 
 }
 
 #[test]
-fn a_new_node_of_an_upgraded_cluster_has_the_released_defaults() -> Result<()> {
+fn a_new_node_of_an_upgraded_cluster_has_no_tunnel_or_masquerade() -> Result<()> {
     let cluster = TestCluster::start(2)?;
     cluster.api.put(&json!({
         "apiVersion": "cilium.io/v2", "kind": "CiliumNode", "spec": {},
@@ -176,7 +176,10 @@ fn a_new_node_of_an_upgraded_cluster_has_the_released_defaults() -> Result<()> {
     let mut network = Network::start(&cluster)?;
     connect(&network.pods[0], &network.pods[1])?;
     for node in &cluster.nodes {
-        assert_eq!(shell(node, "nft list tables; ip link show type vxlan")?, "");
+        assert_eq!(
+            shell(node, "nft list tables; ip link show type vxlan")?,
+            "table inet culvert-source-check\n"
+        );
     }
 
     // The other node has no tunnel yet.

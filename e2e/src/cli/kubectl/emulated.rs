@@ -163,6 +163,7 @@ fn get(state: &StateDir, path: &str) -> Result<Value> {
         items.push(mirror::pod(
             state.cluster(),
             control_plane_readiness(state)?,
+            &[].into(),
         ));
     }
     if let (Kind::ConfigMap, Some(name @ "istio-ca-root-cert")) = (kind, name) {
