@@ -44,10 +44,6 @@ impl TlsPolicies {
         self.objects.get(name)
     }
 
-    pub(crate) fn has_target(&self, target: &ParentKey) -> bool {
-        self.by_target.contains_key(target)
-    }
-
     fn check_count(&self, target: &ParentKey) -> Result<(), String> {
         if self.by_target.get(target).len() > MAX_POLICIES_PER_TARGET {
             return Err(format!(
@@ -195,9 +191,30 @@ pub(crate) fn tls_for(
     })
 }
 
+/// The policy for a port, even if a limit keeps it from being applied.
+pub(crate) fn tls_policy_name(
+    state: &State,
+    host: &str,
+    namespace: &str,
+    port: u16,
+) -> Option<ObjectKey> {
+    match policy_for_port(state, host, namespace, port) {
+        Ok(found) => found.map(|(name, _)| name.key(Kind::BackendTLSPolicy)),
+        Err(_) => policy_of_host(state, host, namespace),
+    }
+}
+
+/// Any policy that targets a Service or ServiceEntry of a namespace with this host.
+pub(crate) fn policy_of_host(state: &State, host: &str, namespace: &str) -> Option<ObjectKey> {
+    let by_target = &state.routes.tls_policies.by_target;
+    let name =
+        targets_of_host(state, host, namespace).find_map(|key| by_target.get(&key).next())?;
+    Some(name.key(Kind::BackendTLSPolicy))
+}
+
 /// # Errors
 /// As [`targets_with_policies`].
-pub(crate) fn policy_for_port<'s>(
+fn policy_for_port<'s>(
     state: &'s State,
     host: &str,
     namespace: &str,

@@ -281,15 +281,61 @@ fn a_clients_rule_that_the_waypoint_does_not_apply_closes_the_host_for_it() {
 }
 
 #[test]
+fn a_clients_route_for_one_port_does_not_open_another() {
+    let spec = format!(
+        "hosts: [{HOST}], resolution: DNS, ports: [{{name: a, number: 80, protocol: HTTP}}, {{name: b, number: 81, protocol: HTTP}}]"
+    );
+    let bound =
+        waypoint("egress") + &entry("egress", "labels: {istio.io/use-waypoint: own}", &spec);
+    let route = "---\n{apiVersion: gateway.networking.k8s.io/v1, kind: HTTPRoute, metadata: {name: pay, namespace: shop}, \
+                 spec: {parentRefs: [{group: networking.istio.io, kind: ServiceEntry, name: pay, namespace: egress, port: 80}], rules: [{}]}}\n";
+    let store = cluster(&(bound + &tls("shop", "SIMPLE") + route)).store();
+    let service = store.service("egress", HOST).unwrap();
+
+    let is_refused = [80, 81].map(|port| service.unapplied_tls_rule("shop", port).is_some());
+    assert_eq!(is_refused, [false, true]);
+}
+
+fn backend_policy(name: &str, entry: &str) -> String {
+    format!(
+        "---\n{{apiVersion: gateway.networking.k8s.io/v1, kind: BackendTLSPolicy, metadata: {{name: {name}, namespace: shop}}, \
+         spec: {{validation: {{hostname: {HOST}, wellKnownCACertificates: System}}, targetRefs: [{{group: networking.istio.io, kind: ServiceEntry, name: {entry}}}]}}}}\n"
+    )
+}
+
+#[test]
+fn a_backend_policy_for_a_merged_entry_forbids_plaintext() {
+    let spec = format!(
+        "hosts: [{HOST}], resolution: DNS, ports: [{{name: b, number: 81, protocol: HTTP}}]"
+    );
+    let newer = entry("shop", "", &spec).replace("name: pay,", "name: pay-2,");
+    let store = cluster(&(plain("shop", "") + &newer + &backend_policy("pay", "pay-2"))).store();
+    let service = store.service("shop", HOST).unwrap();
+
+    assert_eq!(
+        [80, 81].map(|port| service.tls_rule("shop", port)),
+        [None, Some("BackendTLSPolicy shop/pay")]
+    );
+}
+
+#[test]
+fn backend_policies_over_their_limit_forbid_plaintext() {
+    let policies = String::from_iter((0..65).map(|n| backend_policy(&format!("p{n}"), "pay")));
+    let store = cluster(&(plain("shop", "") + &policies)).store();
+    let service = store.service("shop", HOST).unwrap();
+
+    assert_eq!(
+        service.tls_rule("shop", 80),
+        Some("BackendTLSPolicy shop/p0")
+    );
+}
+
+#[test]
 fn a_backend_policy_forbids_plaintext_http() {
     let spec = format!(
         "hosts: [{HOST}], resolution: DNS, ports: [{{name: a, number: 80, protocol: HTTP}}, {{name: b, number: 6379, protocol: TCP}}]"
     );
-    let policy = format!(
-        "---\n{{apiVersion: gateway.networking.k8s.io/v1, kind: BackendTLSPolicy, metadata: {{name: pay, namespace: shop}}, \
-         spec: {{validation: {{hostname: {HOST}, wellKnownCACertificates: System}}, targetRefs: [{{group: networking.istio.io, kind: ServiceEntry, name: pay}}]}}}}\n"
-    );
-    let store = cluster(&(entry("shop", "", &spec) + &policy)).store();
+    let store = cluster(&(entry("shop", "", &spec) + &backend_policy("pay", "pay"))).store();
     let service = store.service("shop", HOST).unwrap();
 
     assert_eq!(

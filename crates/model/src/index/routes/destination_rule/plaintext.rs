@@ -305,7 +305,7 @@ pub(super) fn unused_tls(
                 return None;
             }
             format!(
-                "the waypoint {waypoint} uses this rule's TLS only for the routes of this namespace: move it to {}, or ztunnel refuses this namespace's other calls",
+                "the waypoint {waypoint} uses this rule's TLS only for the routes of this namespace: move it to {}, or ztunnel refuses the ports that have no such route",
                 entry.namespace
             )
         }

@@ -9,12 +9,12 @@ use proto::waypoint::Protocol;
 use proto::workload::service::RequiredTls;
 
 use super::{DestinationPort, DestinationRule};
-use crate::index::routes::backend_tls::policy_for_port;
+use crate::index::routes::backend_tls::{policy_of_host, tls_policy_name};
 use crate::index::routes::siblings::routes_for;
 use crate::index::state::State;
 use crate::index::workloads::hosts::may_redirect;
 use crate::input::kubernetes::service::ServicePort;
-use crate::input::route::{ParentKey, matching_names};
+use crate::input::route::{ParentKey, matching_names, tcp_ports};
 use crate::input::waypoint::binding::Binding;
 
 /// No namespace has this name, so it stands for all that have no rule.
@@ -50,7 +50,7 @@ impl ServedHost<'_> {
                 }
             }
         }
-        if state.routes.tls_policies.has_target(self.parent) {
+        if policy_of_host(state, self.host, self.namespace).is_some() {
             clients.insert(self.namespace);
         }
         if clients.is_empty() {
@@ -104,14 +104,17 @@ impl ServedHost<'_> {
         let Some(waypoint) = self.binding.gateways().next() else {
             return Vec::new();
         };
-        let routes = routes_for(state, self.parent);
-        if (routes.iter()).any(|route| *route.id.name.namespace == *own.namespace) {
-            return Vec::new();
-        }
+        let mut routes = routes_for(state, self.parent);
+        routes.retain(|route| *route.id.name.namespace == *own.namespace);
+        let unrouted = tcp_ports(self.ports)
+            .filter(|(port, protocol)| !routes.iter().any(|it| it.applies_to(port, *protocol)))
+            .map(|(port, _)| u32::from(port.port));
 
         let applied = [&*waypoint.namespace, self.namespace].map(|it| self.required_of(state, it));
-        let is_unapplied = |port: &u32| applied.iter().all(|it| !it.ports.contains(port));
-        own.ports.iter().copied().filter(is_unapplied).collect()
+        let is_unapplied = |port: &u32| {
+            own.ports.contains(port) && applied.iter().all(|it| !it.ports.contains(port))
+        };
+        unrouted.filter(is_unapplied).collect()
     }
 
     fn required_of(self, state: &State, client: &str) -> RequiredTls {
@@ -136,11 +139,9 @@ impl ServedHost<'_> {
             Protocol::Http1 | Protocol::Http2 | Protocol::Grpc | Protocol::Websocket => true,
         };
         // That policy is for gateways, so on other ports the clients may start TLS themselves.
-        if is_http
-            && let Ok(Some((name, _))) =
-                policy_for_port(state, self.host, self.namespace, port.port)
+        if is_http && let Some(name) = tls_policy_name(state, self.host, self.namespace, port.port)
         {
-            return Some(name.key(Kind::BackendTLSPolicy));
+            return Some(name);
         }
 
         let destination = DestinationPort {
