@@ -22,6 +22,7 @@ pub mod owned;
 pub mod packet_log;
 pub mod packet_queue;
 mod ruleset;
+mod socket;
 mod transaction;
 
 use std::collections::BTreeMap;

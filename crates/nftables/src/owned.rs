@@ -4,8 +4,10 @@
 
 use std::os::fd::OwnedFd;
 
+use nix::sys::socket::SockFlag;
+
 use crate::model::Table;
-use crate::transaction::{Transaction, open_socket};
+use crate::transaction::Transaction;
 use crate::{NftError, fib};
 
 /// The tables exist for as long as this does.
@@ -34,7 +36,7 @@ impl OwnedTables {
                 }
                 socket
             }
-            None => open_socket().map_err(|errno| NftError::Rejected {
+            None => crate::socket::open(SockFlag::empty()).map_err(|errno| NftError::Rejected {
                 operation: "opening a socket".to_owned(),
                 cause: errno.to_string(),
             })?,

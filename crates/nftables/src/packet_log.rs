@@ -6,9 +6,7 @@ use std::net::IpAddr;
 use std::os::fd::{AsRawFd as _, OwnedFd};
 
 use nix::errno::Errno;
-use nix::sys::socket::{
-    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, socket,
-};
+use nix::sys::socket::{MsgFlags, SockFlag, recv, send};
 
 use crate::conntrack::attribute;
 use crate::headers::{COPIED_BYTES, HEADERS, PacketHeaders, outcome, request};
@@ -30,12 +28,7 @@ pub struct LoggedPacket {
 impl PacketLog {
     /// Binds a log group, which only one socket can have.
     pub fn open(group: u16) -> io::Result<Self> {
-        let log = Self(socket(
-            AddressFamily::Netlink,
-            SockType::Raw,
-            SockFlag::SOCK_CLOEXEC,
-            SockProtocol::NetlinkNetFilter,
-        )?);
+        let log = Self(crate::socket::open(SockFlag::empty())?);
         send(log.0.as_raw_fd(), &configuration(group), MsgFlags::empty())?;
 
         // Rules that are already installed may log packets before the reply.

@@ -9,10 +9,7 @@ use std::os::fd::{AsFd, AsRawFd as _, BorrowedFd, OwnedFd};
 use std::sync::OnceLock;
 
 use nix::errno::Errno;
-use nix::sys::socket::{
-    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, setsockopt, socket,
-    sockopt,
-};
+use nix::sys::socket::{MsgFlags, SockFlag, recv, send, setsockopt, sockopt};
 
 use crate::conntrack::attribute;
 use crate::headers::{COPIED_BYTES, HEADERS, PacketHeaders, outcome, request};
@@ -91,14 +88,7 @@ impl PacketQueue {
     /// Binds a queue of the calling thread's network namespace, which only one socket can have.
     pub fn open(number: u16) -> Result<Self, QueueError> {
         queue_action(number)?;
-        let flags = SockFlag::SOCK_CLOEXEC | SockFlag::SOCK_NONBLOCK;
-        let socket = socket(
-            AddressFamily::Netlink,
-            SockType::Raw,
-            flags,
-            SockProtocol::NetlinkNetFilter,
-        );
-        let socket = socket.map_err(io::Error::from)?;
+        let socket = crate::socket::open(SockFlag::SOCK_NONBLOCK).map_err(io::Error::from)?;
         // Only the initial user namespace may exceed `rmem_max`.
         setsockopt(&socket, sockopt::RcvBufForce, &BUFFER_BYTES)
             .or_else(|_| setsockopt(&socket, sockopt::RcvBuf, &BUFFER_BYTES))

@@ -11,10 +11,7 @@ use netlink_bindings::nftables::{self, Nfgenmsg};
 use netlink_bindings::traits::{NetlinkChained as _, Pusher};
 use netlink_bindings::utils::{finalize_nested_header, push_nested_header};
 use nix::errno::Errno;
-use nix::sys::socket::{
-    AddressFamily, MsgFlags, SockFlag, SockProtocol, SockType, recv, send, setsockopt, socket,
-    sockopt,
-};
+use nix::sys::socket::{MsgFlags, SockFlag, recv, send, setsockopt, sockopt};
 
 pub(crate) use self::modules::UsedModules;
 use super::{NftError, encode_comment, hook_number, inet};
@@ -409,16 +406,7 @@ impl Transaction {
 /// Sends a batch, and returns the kernel's first error with the message that it quotes. Uses its own socket, because
 /// the batch and all its ACKs must fit into the buffers at once, and the library's buffers fit only about 250 steps.
 pub(crate) fn exchange(batch: &[u8], steps: usize) -> nix::Result<Option<(Errno, Vec<u8>)>> {
-    exchange_on(&open_socket()?, batch, steps)
-}
-
-pub(crate) fn open_socket() -> nix::Result<OwnedFd> {
-    socket(
-        AddressFamily::Netlink,
-        SockType::Raw,
-        SockFlag::SOCK_CLOEXEC,
-        SockProtocol::NetlinkNetFilter,
-    )
+    exchange_on(&crate::socket::open(SockFlag::empty())?, batch, steps)
 }
 
 /// After an error, further replies may be left in the socket.

@@ -1,0 +1,55 @@
+// SPDX-License-Identifier: Apache-2.0
+//! Opens a netfilter netlink socket with a port ID that no earlier socket had.
+//!
+//! The kernel ties a queue, a log group and an owned table to a port ID, and deletes them when a socket with that ID is closed.
+//! It frees the ID first, and can then wait for a transaction. A socket that gets the same ID meanwhile silently loses what it
+//! has bound. The ID that the kernel assigns is the process ID, so all threads and all containers' first processes share it.
+
+use std::os::fd::{AsRawFd as _, OwnedFd};
+
+use nix::sys::socket::{
+    AddressFamily, NetlinkAddr, SockFlag, SockProtocol, SockType, bind, socket,
+};
+use nix::sys::stat::fstat;
+
+/// The kernel assigns no ID from this one to its double.
+const FIRST_PORT_ID: u32 = 1 << 30;
+
+pub(crate) fn open(flags: SockFlag) -> nix::Result<OwnedFd> {
+    let socket = socket(
+        AddressFamily::Netlink,
+        SockType::Raw,
+        SockFlag::SOCK_CLOEXEC | flags,
+        SockProtocol::NetlinkNetFilter,
+    )?;
+
+    // One counter numbers the inodes of all sockets.
+    let port_id = FIRST_PORT_ID + fstat(&socket)?.st_ino as u32 % FIRST_PORT_ID;
+    bind(socket.as_raw_fd(), &NetlinkAddr::new(port_id, 0))?;
+    Ok(socket)
+}
+
+#[cfg(test)]
+mod tests {
+    use std::os::fd::AsFd as _;
+
+    use capture::Netns;
+    use nix::sys::socket::getsockname;
+
+    use super::*;
+    use crate::packet_queue::PacketQueue;
+
+    #[test]
+    fn a_queue_does_not_get_the_port_id_of_a_closed_socket() {
+        let port_id = |number| {
+            let queue = PacketQueue::open(number).unwrap();
+            let address: NetlinkAddr = getsockname(queue.as_fd().as_raw_fd()).unwrap();
+            address.pid()
+        };
+
+        let netns = Netns::create().unwrap();
+        let [first, second] = netns.enter(|| [1, 2].map(port_id)).unwrap();
+        assert_ne!(first, second);
+        assert_ne!(first, std::process::id());
+    }
+}
