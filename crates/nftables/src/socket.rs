@@ -1,5 +1,5 @@
 // SPDX-License-Identifier: Apache-2.0
-//! Opens a netfilter netlink socket with a port ID that no earlier socket had.
+//! Opens a netfilter netlink socket with a port ID of its own.
 //!
 //! The kernel ties a queue, a log group and an owned table to a port ID, and deletes them when a socket with that ID is closed.
 //! It frees the ID first, and can then wait for a transaction. A socket that gets the same ID meanwhile silently loses what it
@@ -12,7 +12,7 @@ use nix::sys::socket::{
 };
 use nix::sys::stat::fstat;
 
-/// The kernel assigns no ID from this one to its double.
+/// The IDs that the kernel assigns are process IDs, which are lower, or have the top bit set.
 const FIRST_PORT_ID: u32 = 1 << 30;
 
 pub(crate) fn open(flags: SockFlag) -> nix::Result<OwnedFd> {
