@@ -31,24 +31,21 @@ pub(crate) fn open(flags: SockFlag) -> nix::Result<OwnedFd> {
 
 #[cfg(test)]
 mod tests {
-    use std::os::fd::AsFd as _;
-
     use capture::Netns;
     use nix::sys::socket::getsockname;
 
     use super::*;
-    use crate::packet_queue::PacketQueue;
 
     #[test]
-    fn a_queue_does_not_get_the_port_id_of_a_closed_socket() {
-        let port_id = |number| {
-            let queue = PacketQueue::open(number).unwrap();
-            let address: NetlinkAddr = getsockname(queue.as_fd().as_raw_fd()).unwrap();
+    fn a_socket_does_not_get_the_port_id_of_a_closed_socket() {
+        let port_id = || {
+            let socket = open(SockFlag::empty()).unwrap();
+            let address: NetlinkAddr = getsockname(socket.as_raw_fd()).unwrap();
             address.pid()
         };
 
         let netns = Netns::create().unwrap();
-        let [first, second] = netns.enter(|| [1, 2].map(port_id)).unwrap();
+        let [first, second] = netns.enter(|| [port_id(), port_id()]).unwrap();
         assert_ne!(first, second);
         assert_ne!(first, std::process::id());
     }
